@@ -23,19 +23,26 @@ import msgspec
 from comity.node.client.list_loss_schemas import ListLoss
 from comity.node.client.problems import format_truncated_list
 from comity.node.core.core import CoalitionCore
+from comity.node.derived_state.applied_lists import normalize_names
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
-from comity.node.derived_state.filter_lists import find_latest_list_records
+from comity.node.derived_state.filter_lists import find_latest_list_records, list_filter_id_columns
 from comity.node.derived_state.list_limits import find_list_limits
 from comity.node.derived_state.list_settings import parse_list_names
 from comity.node.derived_state.versions import Version, find_original_version, list_latest_versions
 from comity.node.messages.escaping import quote_for_shell
 from comity.node.node_dir.list_baselines import IncompleteList, ListBaseline, ListHistory, read_list_histories
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.node_dir.subject_indexes import compare_indexes, count_index_entries, read_index_header
+from comity.node.node_dir.subject_indexes import (
+    compare_indexes,
+    count_index_entries,
+    read_index_column,
+    read_index_header,
+)
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.bodies.governance import OwnerPolicy
 from comity.protocol.decision_inputs.value_obligations import WITHOUT_LISTED
 from comity.protocol.serialization.identifiers import PRODUCTION, sha256
+from comity.protocol.serialization.name_escaping import unescape_column_name
 
 UNCHECKED_VERSIONS_MAX: Final = 10
 """How many distinct, non-empty versions are compared at once when a list's history is behind its records."""
@@ -240,7 +247,7 @@ def update_list_history(
     for version in _list_versions_after(core, home, asset, checked):
         history = msgspec.structs.replace(history, checked=version.generation)
         new = build_baseline(home, version)
-        if new is None:
+        if new is None or find_overlooked_id_column(core, home, version):
             continue
         # A version with a loss is never a baseline. Otherwise, correcting a retyped list would be a loss too.
         if loss := _compare_with_baselines(core, home, history, version):
@@ -294,6 +301,19 @@ def _add_incomplete_version(history: ListHistory, index: bytes, loss: ListLoss) 
     with_exports = [old for old in history.incomplete if old.exports]
     others = [*(old for old in history.incomplete if not old.exports), new]
     return msgspec.structs.replace(history, incomplete=(*with_exports, *others[-INCOMPLETE_VERSIONS_MAX:]))
+
+
+def find_overlooked_id_column(
+    core: CoalitionCore, home: NodeDirectory, version: MaterializationRecord
+) -> str:
+    """Return a list's column that has the name of a filtered one, if the list takes its IDs from another column."""
+    filtered = normalize_names(list_filter_id_columns(core, version.asset))
+    used = read_index_column(home, version.subjects) if version.subjects else ""
+    if not used or used.casefold() in filtered:
+        return ""
+    # A list's own `id` usually numbers its rows.
+    columns = map(unescape_column_name, version.content.columns)
+    return next((name for name in columns if name.casefold() in filtered - {"id"}), "")
 
 
 def build_baseline(home: NodeDirectory, version: MaterializationRecord) -> ListBaseline | None:
@@ -379,7 +399,8 @@ def measure_loss(
     kept, digest = comparison or (entries, f"{entries} entries".encode())
     lost = baseline.entries - kept
     # One person who opts back in is a large share of a short list, but no sign that it is incomplete.
-    if lost == 1 and max_loss_percent:
+    has_same_column = read_index_column(home, baseline.index) == read_index_column(home, version.subjects)
+    if lost == 1 and max_loss_percent and has_same_column:
         return None
     return (lost, digest) if lost * 100 > baseline.entries * max_loss_percent else None
 

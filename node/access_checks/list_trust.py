@@ -20,14 +20,22 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from comity.node.access_checks.list_losses import find_list_loss, find_opt_out_lists, format_loss_warning
+from comity.node.access_checks.list_losses import (
+    find_list_loss,
+    find_opt_out_lists,
+    find_overlooked_id_column,
+    format_loss_warning,
+)
 from comity.node.client.delivery_schemas import LIST_IMPORT_ORCHESTRATOR
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.stored_data_schemas import ListReport
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import load_intent_state
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
-from comity.node.derived_state.filter_lists import find_latest_list_records, get_filter_list_ids
+from comity.node.derived_state.filter_lists import (
+    find_latest_list_records,
+    get_filter_list_ids,
+)
 from comity.node.derived_state.list_limits import find_list_limits
 from comity.node.derived_state.list_settings import format_age
 from comity.node.derived_state.record_gaps import find_record_gaps, predates_restore
@@ -37,7 +45,7 @@ from comity.node.derived_state.versions import Version, get_producing_run
 from comity.node.messages.escaping import quote_for_shell
 from comity.node.node_dir.list_baselines import ListHistory, read_list_histories, write_list_histories
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.node_dir.subject_indexes import read_index_header
+from comity.node.node_dir.subject_indexes import read_index_column, read_index_header
 from comity.protocol.bodies.execution import Intent
 from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.errors import ConfigError
@@ -74,6 +82,7 @@ def require_trusted_lists(
                 raise error
             _require_no_failed_update(coalition, version)
             _require_not_renamed(coalition, home, version, is_defined=(defined or {}).get(asset))
+            _require_right_id_column(coalition, home, version)
             require_recent(coalition, home, version)
             require_no_loss(coalition, home, version)
 
@@ -240,6 +249,21 @@ def _require_not_renamed(
         message = f"The list {name} hasn't been written since the similar asset {other} first was."
         advice = _advise_refresh(core, version)
         hint = f"{advice} If {other} is the same list under a new name, use that name in the policy instead."
+        raise RequestRefusedError(STALE_LIST, message, 409, hint)
+
+
+def _require_right_id_column(core: CoalitionCore, home: NodeDirectory, version: Version) -> None:
+    body = version.body
+    if body.subjects and (column := find_overlooked_id_column(core, home, body)):
+        used = read_index_column(home, body.subjects)
+        message = (
+            f"The list {format_local_asset_name(core, body.asset)} takes its IDs from its column {used}, although it"
+            f" also has the column {column}, which the policy filters. It would probably match the wrong people."
+        )
+        hint = (
+            f"Record the list again with `--id-column {quote_for_shell(column)}`, or with {column} as its subject. If"
+            f" {used} is the right column, remove {column} from the list."
+        )
         raise RequestRefusedError(STALE_LIST, message, 409, hint)
 
 

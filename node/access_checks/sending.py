@@ -154,6 +154,8 @@ def require_step_may_proceed(
             raise _build_lost_list_error(
                 core, table, lost, is_gone=lost.renamed_from in (defined_assets or ())
             )
+        if is_export(core, table) and (misplaced := step.find_misplaced_list(table)):
+            raise _build_misplaced_list_error(core, table, misplaced)
         if is_export(core, table) and (bypass := step.find_bypassed_list(table)):
             raise _build_bypass_error(core, changes, table, *bypass)
         for source, lists in step.find_retainable_lists(table).items():
@@ -297,6 +299,23 @@ def _build_lost_list_error(
         f"If {source} was renamed, change the pattern of its policy entry to the new name. Otherwise, add its"
         f" `{lost.code}` setting to the entry of {name}. If {name} has other filtered sources and no longer needs"
         f" {source}, it is enough to materialize {source} again."
+    )
+    return RequestRefusedError(STALE_LIST, message, 409, hint)
+
+
+def _build_misplaced_list_error(
+    core: CoalitionCore, table: str, misplaced: AppliedList
+) -> RequestRefusedError:
+    unwritten = format_local_asset_name(core, misplaced.renamed_from)
+    source = format_local_asset_name(core, misplaced.table)
+    message = (
+        f"{format_local_asset_name(core, table)} isn't filtered with the list"
+        f" {format_local_asset_name(core, misplaced.asset)}. The policy applies that list to {unwritten}, which has"
+        f" never been written, and the export is derived from {source}, which has no entry."
+    )
+    hint = (
+        f"If {source} is that table, change the pattern of the entry for {unwritten} to its name, publish the policy,"
+        f" and materialize it again. Otherwise, materialize {unwritten} first."
     )
     return RequestRefusedError(STALE_LIST, message, 409, hint)
 

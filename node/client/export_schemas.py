@@ -171,7 +171,11 @@ class DirectWriteRequest:
     dataset: tuple[str, str] | None = None
     """The namespace and name of the asset's file or table. If set, the node looks only for exports written there."""
     sent_with: list[str] = field(default_factory=list[str])
-    """If the asset is an input of a step without outputs, that step's other inputs."""
+    """If the asset is an input of a step without outputs, all of that step's inputs."""
+    is_uploaded: bool = False
+    """Whether that step uploads data, and doesn't only write a local file."""
+    is_own_file: bool = False
+    """Whether Comity writes the asset to a file that its step chose. The node then looks only for a renamed export."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,6 +194,10 @@ class DirectWriteResponse:
     """The asset's fully qualified ID."""
     export: str = ""
     """An export in `sent_with`. The step is then an upload, so the asset's own `internal` entry doesn't exempt it."""
+    has_entry: bool = False
+    """Whether the asset has an entry of its own, and counts only because a step without outputs sends it."""
+    is_enforced: bool = False
+    """Whether an export in `renamed` is outside audit mode, so that its successor is stopped even in audit mode."""
 
 
 _MOVED_NAMES: Final = ("ColumnState", "ExportColumn", "Exports", "ExportsResponse", "ExportState")

@@ -32,6 +32,8 @@ class RecordedSource:
     """The matching location in which the asset was recorded, if there is one."""
     unhashed_columns: list[str] = field(default_factory=list[str])
     """The recorded columns of its versions that have no content hash."""
+    is_unhashed_and_filtered: bool = False
+    """Whether a version without a content hash has rows or values that a list, a flag, or a mask has changed."""
 
 
 @dataclass(frozen=True, slots=True)

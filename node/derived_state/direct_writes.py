@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from comity.node.client.export_schemas import DirectWriteRequest, DirectWriteResponse, ReturnedColumns
 from comity.node.client.problems import RequestRefusedError
@@ -15,6 +15,7 @@ from comity.node.derived_state.returned_columns import find_returned_columns, lo
 from comity.node.derived_state.unclassified_assets import (
     find_personal_columns,
     find_reported_personal_columns,
+    is_any_policy_closed,
     is_internal_by_default,
 )
 from comity.protocol.bodies.execution import MaterializationRecord
@@ -36,23 +37,35 @@ def find_exposed_personal_data(core: CoalitionCore, request: DirectWriteRequest)
     export = next(
         (name for name in request.sent_with if get_column_allowlist(core, resolve_asset_id(core, name))), ""
     )
-    is_uploaded = bool(export) and not is_export(core, asset) and not is_filter_list(core, asset)
-    if not is_uploaded and not is_internal_by_default(core, asset):
+    is_sent = bool(export) or (request.is_uploaded and is_any_policy_closed(core))
+    has_entry = not is_internal_by_default(core, asset)
+    if has_entry and (not is_sent or is_export(core, asset) or is_filter_list(core, asset)):
         return DirectWriteResponse()
+    environment = request.environment or PRODUCTION
+    sources = sorted({resolve_asset_id(core, name) for name in request.inputs} - {asset})
+    reported = ReturnedColumns(asset, request.columns, inputs=sources)
+
+    # A table that Comity writes is suspect only if it takes the place of an export.
     if request.dataset is not None:
         earlier = core.coalitions.node_state.find_assets_by_dataset(*request.dataset)
         name = format_local_asset_name(core, asset)
         replaced = {format_local_asset_name(core, old): name for old in earlier if is_export(core, old)}
-        return DirectWriteResponse(renamed=replaced, asset=asset)
+        return DirectWriteResponse(
+            renamed=replaced, asset=asset, is_enforced=_is_any_enforced(core, replaced)
+        )
+    if request.is_own_file:
+        if any(_iter_versions(core, asset, PRODUCTION)):
+            return DirectWriteResponse()
+        replaced = _find_renamed_exports(core, [reported])
+        return DirectWriteResponse(
+            renamed=replaced, asset=asset, is_enforced=_is_any_enforced(core, replaced)
+        )
 
     # The ID column of a list filter identifies people too. Writing the list itself must stay possible.
     ids = set[str]() if is_filter_list(core, asset) else list_filter_id_columns(core)
-    environment = request.environment or PRODUCTION
-    sources = sorted({resolve_asset_id(core, name) for name in request.inputs} - {asset})
     by_input = {source: _collect_personal_columns(core, source, environment, ids) for source in sources}
 
     # A column is personal if the policy classifies its name, or if an input has a personal column of that name.
-    reported = ReturnedColumns(asset, request.columns, inputs=sources)
     columns = set(find_reported_personal_columns(core, reported))
     columns.update(filter_listed_columns(request.columns, ids.union(*by_input.values())))
 
@@ -66,7 +79,14 @@ def find_exposed_personal_data(core: CoalitionCore, request: DirectWriteRequest)
     own = reported if request.columns else _describe_stored_table(core, asset, environment)
     candidates = [own, *(_describe_stored_table(core, source, environment) for source in inputs)]
     names = [format_local_asset_name(core, source) for source in inputs]
-    return DirectWriteResponse(sorted(columns), names, _find_renamed_exports(core, candidates), asset, export)
+    renamed = _find_renamed_exports(core, candidates)
+    return DirectWriteResponse(
+        sorted(columns), names, renamed, asset, export, has_entry, _is_any_enforced(core, renamed)
+    )
+
+
+def _is_any_enforced(core: CoalitionCore, names: Iterable[str]) -> bool:
+    return not all(core.read_audit_mode().covers(resolve_asset_id(core, name)) for name in names)
 
 
 def _iter_versions(
@@ -110,7 +130,8 @@ def _describe_stored_table(core: CoalitionCore, asset: str, environment: str) ->
         inputs = coalition.record_set.get_all(version.body.inputs, MaterializationRecord)
         columns = list(map(unescape_column_name, version.body.content.columns))
         return ReturnedColumns(asset, columns, inputs=[source.body.asset for source in inputs])
-    return ReturnedColumns(asset, [])
+    # A table that was written in audit mode has no version.
+    return find_returned_columns(core, asset) or ReturnedColumns(asset, [])
 
 
 def _find_renamed_exports(core: CoalitionCore, tables: list[ReturnedColumns]) -> dict[str, str]:

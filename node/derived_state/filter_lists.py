@@ -128,13 +128,14 @@ def list_policy_filter_lists(core: CoalitionCore) -> set[str]:
     return lists
 
 
-def list_filter_id_columns(core: CoalitionCore) -> set[str]:
-    """Return the columns that the policies of the node's active coalitions compare with a filter list."""
+def list_filter_id_columns(core: CoalitionCore, list_id: str = "") -> set[str]:
+    """Return the columns that the policies of the node's active coalitions compare with a given list, or any list."""
     columns = set[str]()
     for coalition in core.coalitions.list_active_cores():
         for bundle in coalition.policies:
             for obligation, _ in chain.from_iterable(_index_rules_by_pattern(encode(bundle.policy)).values()):
-                columns.update(resolve_obligation_columns(obligation.parameters))
+                if not list_id or list_id in get_filter_list_ids(core, [obligation]):
+                    columns.update(resolve_obligation_columns(obligation.parameters))
     return columns
 
 

@@ -41,9 +41,20 @@ class RenamedTables:
         return [asset for asset in replaced if not is_export(core, asset)]
 
 
+def list_unwritten_filtered_tables(core: CoalitionCore) -> list[str]:
+    """Return the IDs of the internal tables that have their own entry with a list filter, but no version."""
+    cores = core.coalitions.list_active_cores()
+    tables = sorted({table for each in cores for table in list_filtered_assets(each)})
+    return [
+        table
+        for table in tables
+        if not is_export(core, table) and not any(_find_first_version(each, table) for each in cores)
+    ]
+
+
 def list_project_filtered_assets(core: CoalitionCore, intent: Intent) -> list[str]:
     """Return the IDs of the filtered assets, their inputs, and the lists that a step's project may have written."""
-    assets: set[str] = set()
+    assets = set(list_unwritten_filtered_tables(core))
     for coalition in core.coalitions.list_active_cores():
         versions = _list_filtered_versions(coalition)
         inputs = {source for version in versions for source in version.body.inputs}

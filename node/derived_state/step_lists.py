@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache, cached_property
 
@@ -17,19 +17,20 @@ from comity.node.derived_state.applied_lists import (
     find_own_lists,
     normalize_names,
 )
-from comity.node.derived_state.exports import is_export, list_closed_input_assets
+from comity.node.derived_state.exports import has_exact_entry, is_export, list_closed_input_assets
 from comity.node.derived_state.filter_lists import (
     find_current_list_obligations,
     get_filter_list_ids,
     list_lists_in_use,
 )
-from comity.node.derived_state.renamed_tables import list_earlier_export_names
+from comity.node.derived_state.renamed_tables import list_earlier_export_names, list_unwritten_filtered_tables
 from comity.node.derived_state.salting import PermittedIntent
 from comity.node.derived_state.sealing import iter_permitted_inputs
 from comity.node.derived_state.versions import CoalitionVersion, Version, list_latest_versions
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.decision_inputs.extracts import ORCHESTRATOR, get_extract_source
 from comity.protocol.pooling.records import OFFER_EXTRACT_MEDIA_TYPE
+from comity.protocol.serialization.identifiers import PRODUCTION
 
 
 @dataclass(slots=True)
@@ -219,6 +220,48 @@ class StepLists:
                 if applied.asset not in reached_lists:
                     return replace(applied, is_missing=True, renamed_from=earlier)
         return None
+
+    def find_misplaced_list(self, table: str) -> AppliedList | None:
+        """Return a list that an export misses, if the table that it should filter may be a source under another name.
+
+        That table has never been written, so there are no columns to compare.
+        """
+        unwritten = [
+            each for each in list_unwritten_filtered_tables(self._core) if not self._defined.get(each)
+        ]
+        if not unwritten or self._realm != PRODUCTION:
+            return None
+        reached = {each.asset for each in self._collect_reached_lists(table)}
+        sources = self._list_unnamed_sources(table)
+        for earlier in sorted(set(unwritten) - self._outputs.keys()):
+            obligations = find_current_list_obligations(self._core, earlier)
+            for applied in sorted(find_own_lists(self._core, table, obligations, ())):
+                for source, columns in sorted(sources.items()):
+                    if applied.asset not in reached and (not columns or _has_column(columns, applied)):
+                        return replace(applied, table=source, is_missing=True, renamed_from=earlier)
+        return None
+
+    def _list_unnamed_sources(self, table: str) -> dict[str, Collection[str]]:
+        """Return the known columns of each derived table upstream of an output that has no entry of its own."""
+        derived: dict[str, Collection[str]] = {}
+        pending: list[CoalitionVersion] = []
+        for source, _ in self._trace_parents(table):
+            output = self._outputs[source]
+            pending += self._list_table_inputs(output)
+            if source != table and (output.inputs or output.parents):
+                derived[source] = output.columns
+        for coalition, version in pending:
+            body = version.body
+            if body.inputs and body.asset not in derived and version.member == self._core.identity.member:
+                derived[body.asset] = body.content.columns
+                inputs = coalition.record_set.get_all(body.inputs, MaterializationRecord)
+                pending += [(coalition, each) for each in inputs]
+        cores = self._core.coalitions.list_active_cores()
+        return {
+            asset: columns
+            for asset, columns in derived.items()
+            if not any(has_exact_entry(each, asset) for each in cores)
+        }
 
     def find_bypassed_list(self, table: str) -> tuple[AppliedList, str] | None:
         """Return a list that filters only some of an export's sources, and an unfiltered source with its ID column.

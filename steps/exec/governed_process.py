@@ -483,13 +483,11 @@ class _CommandOutput:
         if self.has_leftovers or self.planned.format == "file":
             return
         written = self.planned.to_written_file(self.work_path)
+        describe_table = partial(self.store.resolve_written_tables, written)
+        lifecycle.exports.check_new_file(lifecycle.response, self.planned.asset, describe_table)
         if lifecycle.response.in_audit_mode:
             report_audit_mode_output(
-                lifecycle.client,
-                lifecycle.request,
-                lifecycle.response,
-                self.planned.asset,
-                lambda: self.store.resolve_written_tables(written),
+                lifecycle.client, lifecycle.request, lifecycle.response, self.planned.asset, describe_table
             )
         lifecycle.check_column_copies(self.planned.asset, written, self.store.resolve_written_tables)
 

@@ -147,6 +147,13 @@ def find_source_record(
                 f"{identity.display} was recorded as {format_truncated_list(list(candidates))}, not as"
                 f" {source_asset}. Correct or remove --source-asset."
             )
+        if not candidates and match.is_unhashed_and_filtered:
+            text = (
+                f"Comity can't confirm that {identity.display} is {match.asset}, which was filtered or masked, because"
+                f" its record has no content hash. Export {match.asset} from where it was recorded. Otherwise, add its"
+                " filters and masks to the export's entry, and replace --source-asset with `--unrecorded`."
+            )
+            raise ReadRefused(text, [CodedReason("content_changed", message=text)])
         source.claimed_record = None if candidates else match
         candidates = {match.asset: match}
     if len(candidates) == 1:

@@ -60,11 +60,22 @@ def explain_undeclared_writes(
     return CodedReason("export_unplaced", {"asset": output.asset}, message=f"{problem} {fix}")
 
 
-def explain_sent_input(writes: Sequence[DirectWrite], found: DirectWriteResponse) -> CodedReason:
+def explain_sent_input(
+    writes: Sequence[DirectWrite], found: DirectWriteResponse, accepted: Sequence[str]
+) -> CodedReason:
     name = AssetName.from_id(found.asset).unescaped_path
     advice = _format_entry_advice(name, found)
     reason = f"{name} has no policy entry of its own, so no allowlist protects that data. {advice}"
-    if found.export and not found.renamed:
+    setting = _format_setting(writes, accepted)
+    if found.has_entry and not found.export:
+        reason = (
+            f"{name} is not an export, so no allowlist protects that data. To send it to someone else, write an"
+            f" `outgoing` asset from {name}, and upload that. Only if the data stays in your organization, add"
+            f" `{setting}` to the entry of {name} in the project's policy file."
+        )
+    elif not found.export and not found.renamed and any(write.is_upload for write in writes):
+        reason += f" That entry also needs `{setting}`."
+    elif found.export and not found.renamed:
         reason = (
             f"it also reads the export {found.export}, whose allowlist and filters don't cover {name}. Read {name} in"
             f" the step that writes {found.export} instead."
@@ -82,6 +93,17 @@ def explain_replaced_export(location: str, found: DirectWriteResponse) -> CodedR
         f"{new} would overwrite {location}, where the export {old} was last written. The step was stopped, because"
         f" {new} has no policy entry of its own, so no allowlist protects its data. {_format_rename_advice(old, new)}"
         f" Otherwise, write {new} to another location."
+    )
+    return CodedReason("export_unplaced", {"asset": found.asset}, message=message)
+
+
+def explain_new_file(found: DirectWriteResponse) -> CodedReason:
+    old, new = min(found.renamed.items())
+    message = (
+        f"{new} would be written to a file, and has the same columns and inputs as the export {old}. The step was"
+        f" stopped, because {new} has no policy entry of its own, so no allowlist protects its data."
+        f" {_format_rename_advice(old, new)} Only if the file stays in your organization, add an entry with"
+        f' `{_format_pattern(new)}` and the class "internal" instead.'
     )
     return CodedReason("export_unplaced", {"asset": found.asset}, message=message)
 

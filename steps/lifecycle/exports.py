@@ -101,6 +101,7 @@ class StepExports:
         self._reported_columns: dict[str, ReturnedColumns] = {}
         self._uninspected: set[str] = set()
         self._warned: set[str] = set()
+        self._replaces_enforced_export = False
 
     def apply_local_settings(self, output: PermittedOutput) -> PermittedOutput:
         """Return a copy of an export's permit, adjusted with information that only the step's process has.
@@ -201,12 +202,17 @@ class StepExports:
             causes = [cause for cause in causes if not stop_output(cause)]
         self._refuse(response, causes)
 
-    def find_unclassified_inputs(self, response: StepResponse) -> dict[str, DirectWriteResponse]:
-        """Return the inputs that have personal columns, and are internal only by default or sent with an export."""
+    def find_unclassified_inputs(
+        self, response: StepResponse, *, is_uploaded: bool = False
+    ) -> dict[str, DirectWriteResponse]:
+        """Return the inputs that have personal columns, and are internal only by default or sent without an output."""
         names = sorted({entry.asset for entry in self._request.inputs})
         sent = [] if self._request.outputs else names
         requests = (
-            DirectWriteRequest(name, [], [], environment=response.apart, sent_with=sent) for name in names
+            DirectWriteRequest(
+                name, [], [], environment=response.apart, sent_with=sent, is_uploaded=is_uploaded
+            )
+            for name in names
         )
         found = {request.asset: self._look_up(response, request) for request in requests}
         return {name: result for name, result in found.items() if result.columns}
@@ -222,11 +228,16 @@ class StepExports:
         from comity.steps.lifecycle.direct_write_messages import explain_sent_input
 
         causes: list[CodedReason] = []
-        for name, found in self.find_unclassified_inputs(response).items():
+        is_uploaded = any(write.is_upload for write in writes)
+        for name, found in self.find_unclassified_inputs(response, is_uploaded=is_uploaded).items():
             accepted = self._get_local_settings(found.asset).own_writes
-            if others := [write for write in writes if write.call not in accepted]:
-                cause = explain_sent_input(others, found)
-                if is_enforced(name):
+            others = [write for write in writes if write.call not in accepted]
+            # An entry of its own is enough to copy a table to a local file.
+            if found.has_entry and not found.export:
+                others = [write for write in others if write.is_upload]
+            if others:
+                cause = explain_sent_input(others, found, accepted)
+                if is_enforced(name) or found.is_enforced:
                     causes.append(cause)
                 else:
                     report_predicted_refusal(self._client, replace(self._request, run=""), cause)
@@ -241,10 +252,7 @@ class StepExports:
             `WriteRefused`: if it would, unless the step is in audit mode.
         """
         name = escape_asset_name(name)
-        exports = (AssetName.from_id(output.asset).path for output in response.outputs if output.export)
-        if not response.is_closed or response.apart or name in exports:
-            return
-        if (dataset := find_dataset()) is None:
+        if not _may_replace_export(response, name) or (dataset := find_dataset()) is None:
             return
         request = DirectWriteRequest(
             name, [], [], only_columns=True, dataset=(dataset.namespace, dataset.name)
@@ -255,6 +263,25 @@ class StepExports:
 
             self._refuse(response, [explain_replaced_export(dataset.name, found)])
 
+    def check_new_file(self, response: StepResponse, name: str, value: Callable[[], object]) -> None:
+        """Stop a step before it writes a renamed export to a new file, with no entry to restrict it.
+
+        Raises:
+            `WriteRefused`: if it would, unless the export is in audit mode.
+        """
+        inputs = sorted({entry.asset for entry in self._request.inputs})
+        if not inputs or not _may_replace_export(response, escape_asset_name(name)):
+            return
+        # Finding the columns may take a pass over the file, so first ask whether the asset is new and has no entry.
+        request = DirectWriteRequest(escape_asset_name(name), inputs, [], is_own_file=True)
+        if not self._look_up(response, request).asset:
+            return
+        found = self._look_up(response, replace(request, columns=_try_column_names(value)))
+        if found.renamed:
+            from comity.steps.lifecycle.direct_write_messages import explain_new_file
+
+            self._refuse(response, [explain_new_file(found)])
+
     def _look_up(self, response: StepResponse, request: DirectWriteRequest) -> DirectWriteResponse:
         # A step that no policy is enforced for doesn't need the node.
         is_optional = response.in_audit_mode or (
@@ -262,21 +289,20 @@ class StepExports:
         )
         client = _select_report_client(self._client) if is_optional else self._client
         try:
-            return client.check_direct_write(request)
+            found = client.check_direct_write(request)
         except NodeError as exc:
             if is_optional:
                 return DirectWriteResponse()
             raise translate_node_error(WriteRefused, f"Cannot check {request.asset}", exc) from exc
+        self._replaces_enforced_export |= found.is_enforced
+        return found
 
     def check_written_result(self, response: StepResponse, name: str, value: Callable[[], object]) -> None:
         """Repeat the check of an output's direct writes with the columns of its result, before that is stored."""
         if escape_asset_name(name) not in self._undecided_writes:
             return
         output, writes = self._undecided_writes[escape_asset_name(name)]
-        columns: list[str] = []
-        # The value's own class may raise any exception.
-        with contextlib.suppress(Exception):
-            columns = [column for column in _list_column_names(value()) if not looks_like_email(column)]
+        columns = _try_column_names(value)
         if columns:
             self.report_columns(ReturnedColumns(output.asset, columns))
         columns += [copy.source for copy in response.column_copies if copy.asset == output.asset]
@@ -337,7 +363,7 @@ class StepExports:
         return []
 
     def _refuse(self, response: StepResponse, causes: list[CodedReason]) -> None:
-        if causes and not response.in_audit_mode:
+        if causes and (self._replaces_enforced_export or not response.in_audit_mode):
             raise WriteRefused("\n\n".join(cause.message for cause in causes), causes, response)
         for cause in causes:
             report_predicted_refusal(self._client, self._request, cause)
@@ -541,6 +567,19 @@ def _has_no_value(table: object) -> bool:
     return all(part is None for part in parts)
 
 
+def _may_replace_export(response: StepResponse, name: str) -> bool:
+    exports = (AssetName.from_id(output.asset).path for output in response.outputs if output.export)
+    return response.is_closed and not response.apart and name not in exports
+
+
+def _try_column_names(value: Callable[[], object]) -> list[str]:
+    """Return the column names of a step's result that may be reported, or an empty list if it isn't a table."""
+    # The value's own class may raise any exception.
+    with contextlib.suppress(Exception):
+        return [column for column in _list_column_names(value()) if not looks_like_email(column)]
+    return []
+
+
 def _list_column_names(table: object) -> list[str]:
     """Return the column names of a table, of a store's description of a table, or of a mapping of tables."""
     if _has_no_value(table):
@@ -596,7 +635,9 @@ def report_audit_mode_output(
         elif names:
             names = [column for column in names if not looks_like_email(column)]
             _select_report_client(client).report_returned_columns(
-                ReturnedColumns(escape_asset_name(name), names)
+                ReturnedColumns(
+                    escape_asset_name(name), names, inputs=sorted({entry.asset for entry in request.inputs})
+                )
             )
         if output is not None:
             from comity.steps.lifecycle.predicted_scans import predict_key_refusal

@@ -357,19 +357,24 @@ class Step:
         has_read_all = len(self._columns_read) == len({source.asset.name for source in self._inputs})
         input_columns = set[str]().union(*self._columns_read.values()) if has_read_all else None
         location.asset.validate_column_annotations(find_column_names(table), input_columns)
+
+        def describe_table() -> object:
+            return location.store.resolve_written_tables(table) if location.store else table
+
         self._lifecycle.exports.check_written_result(self._lifecycle.response, location.name, lambda: table)
+        if location.asset.file:
+            self._lifecycle.exports.check_new_file(self._lifecycle.response, location.name, describe_table)
         with _translate_errors(WriteRefused, f"{asset} was not written", self._lifecycle):
             location.discard_output()
             location.write(self._lifecycle, location.validate_output_value(table))
         if self._lifecycle.response.in_audit_mode:
-            store = location.store
             lifecycle = self._lifecycle
             report_audit_mode_output(
                 lifecycle.client,
                 lifecycle.request,
                 lifecycle.response,
                 location.name,
-                lambda: store.resolve_written_tables(table) if store else table,
+                describe_table,
             )
         self._written[id(location)] = location
 

@@ -106,16 +106,67 @@ def test_id_column_of_a_list_filter_counts_as_personal(project):
     refuse(send, project, "renamed")
 
 
+def derive_file(project, name):
+    file = project.folder / f"{name}.csv"
+    with project.open_step(inputs=["people"], outputs=[comity.Asset(name, file=file)]) as step:
+        step.write(name, step.read("people"))
+    return list(pd.read_csv(file))
+
+
 def test_audit_mode_predicts_the_refusals(project):
-    file = project.folder / "out.csv"
-    write(project, comity.Asset("feed", file=file))
-    for path in project.folder.glob("*out.csv*"):
-        path.unlink()
     project.node.comity("audit-mode", "start", "*/**")
-    write(project, comity.Asset("moved", file=file))
+    write(project, "people")
+    derive_file(project, "feed")
+    derive_file(project, "moved")
     write(project, "renamed")
     send(project, "renamed")
     assert sorted(project.list_predicted()) == ["moved", "renamed"]
+
+
+def test_rename_does_not_move_an_enforced_export_into_audit_mode(project):
+    file = project.folder / "feed.csv"
+    write(project, "people")
+    derive_file(project, "feed")
+    for path in project.folder.glob("*feed.csv*"):
+        path.unlink()
+    project.node.comity("audit-mode", "start", "*/**")
+    refuse(write, project, comity.Asset("moved", file=file))
+    refuse(derive_file, project, "moved")
+    derive(project, "renamed")
+    refuse(send, project, "renamed")
+    assert not list(project.folder.glob("*.csv"))
+
+
+@pytest.mark.parametrize("is_renamed", [True, False])
+def test_renamed_output_is_not_written_to_a_new_file(project, is_renamed):
+    write(project, "people")
+    derive_file(project, "earlier_copy")
+    derive_file(project, "feed")
+    derive_file(project, "earlier_copy")
+    message = refuse(derive_file, project, "renamed")
+    assert not (project.folder / "renamed.csv").exists()
+    if is_renamed:
+        copy_entry(project, message)
+    else:
+        pattern = re.search("add an entry with `(.*?)`", message)[1]
+        project.add_entry(f'[[assets]]\n{pattern}\ndata_class = "internal"\n')
+    assert derive_file(project, "renamed") == (["ward"] if is_renamed else list(PEOPLE))
+
+
+def test_block_without_outputs_does_not_upload_an_internal_table_until_its_entry_says_so(project):
+    bucket = project.bucket
+
+    def upload():
+        with project.open_step(inputs=["people"]) as step:
+            bucket.upload_file(step.read("people"))
+
+    write(project, "people")
+    project.add_entry('[[assets]]\npattern = "*/people"\ndata_class = "internal"\n')
+    setting = re.search("`(own_writes = .*?)`", refuse(upload))[1]
+    assert not project.sent
+    project.edit('"*/people"\n', f'"*/people"\n{setting}\n')
+    upload()
+    assert len(project.sent) == 1
 
 
 def test_renamed_output_reuses_its_file_after_the_printed_fix(project):
@@ -168,6 +219,31 @@ def test_renamed_command_does_not_replace_the_file_of_an_export(project):
     copy_entry(project, message)
     run("renamed")
     assert list(pd.read_csv(file)) == ["ward"]
+
+
+@pytest.mark.slow
+def test_renamed_command_does_not_write_a_new_file(project):
+    def run(name, status=0, source="$COMITY_INPUT_IN"):
+        inputs = "" if name == "people" else '[inputs.in]\nasset = "people"\nfile = "people.csv"\n'
+        intent = project.folder / "intent.toml"
+        intent.write_text(
+            f'step = "send"\npurpose = "study"\n{inputs}'
+            f'[outputs.out]\nasset = "{name}"\nfile = "{name}.csv"\nformat = "csv"\n'
+        )
+        command = ("sh", "-c", f'cp "{source}" "$COMITY_OUTPUT_OUT"')
+        result = run_comity(
+            "exec", "--home", project.node.home, "--intent", intent, "--", *command, status=status
+        )
+        return " ".join((result.output + result.errors).split())
+
+    PEOPLE.to_csv(project.folder / "raw.csv", index=False)
+    run("people", source=project.folder / "raw.csv")
+    run("feed")
+    message = run("renamed", status=1)
+    assert not (project.folder / "renamed.csv").exists()
+    copy_entry(project, message)
+    run("renamed")
+    assert list(pd.read_csv(project.folder / "renamed.csv")) == ["ward"]
 
 
 @pytest.mark.slow

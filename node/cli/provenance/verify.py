@@ -337,6 +337,7 @@ _WRITER_NOTE = (
 )
 _UPSTREAM_RESTRICTIONS_NOTE = (
     "This list may omit columns that were masked, pseudonymized, generalized, or dropped upstream."
+    " An inherited row filter covers only the rows of the input that had it."
 )
 """A version doesn't inherit the obligations that replace values (docs/spec/lineage.md section 1)."""
 _TARGET_FIELD_MESSAGES = {

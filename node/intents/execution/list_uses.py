@@ -58,6 +58,7 @@ from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.decision_inputs.value_obligations import WITHOUT_LISTED
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import PRODUCTION
+from comity.protocol.serialization.name_escaping import escape_column_name
 from comity.protocol.serialization.verified import VerifiedRecord
 
 log = structlog.get_logger("comity.node")
@@ -171,7 +172,7 @@ def track_new_versions(core: CoalitionCore, home: NodeDirectory, version_ids: Se
 
 
 def _note_renamed_lists(core: CoalitionCore, home: NodeDirectory, new: MaterializationRecord) -> None:
-    """Remember the lists that a new asset may have replaced, because it has their ID column and similar columns.
+    """Remember the lists that a new asset may have replaced, because it has IDs and similar columns.
 
     A list that was renamed in the code, but not in the policy, is never written again. Any other list's next version
     clears the suspicion.
@@ -188,11 +189,7 @@ def _note_renamed_lists(core: CoalitionCore, home: NodeDirectory, new: Materiali
     for asset in set(lists) - own_lists:
         for _, record in find_latest_list_records(core, asset, PRODUCTION)[:1]:
             old = record.body
-            if old.subjects is None or read_index_column(home, old.subjects) != read_index_column(
-                home, new.subjects
-            ):
-                continue
-            if len(set(new.content.columns) ^ set(old.content.columns)) > RENAMED_LIST_COLUMNS_MAX:
+            if not _resembles(home, old, new):
                 continue
             histories = read_list_histories(home)
             histories[asset] = replace(
@@ -202,6 +199,15 @@ def _note_renamed_lists(core: CoalitionCore, home: NodeDirectory, new: Materiali
             if baseline := build_baseline(home, old):
                 histories[new.asset] = ListHistory((replace(baseline, generation=0),))
             write_list_histories(home, histories)
+
+
+def _resembles(home: NodeDirectory, old: MaterializationRecord, new: MaterializationRecord) -> bool:
+    """Check whether two assets with IDs have almost the same columns. A different ID column counts as a rename."""
+    if old.subjects is None or new.subjects is None:
+        return False
+    ids = {escape_column_name(read_index_column(home, index)) for index in (old.subjects, new.subjects)}
+    differences = set(old.content.columns) ^ set(new.content.columns)
+    return len(differences) <= RENAMED_LIST_COLUMNS_MAX if len(ids) == 1 else differences == ids
 
 
 def confirm_list_loss(core: CoalitionCore, home: NodeDirectory, request: ListConfirmationRequest) -> ListLoss:

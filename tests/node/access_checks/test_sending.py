@@ -420,6 +420,63 @@ def test_list_that_was_renamed_only_in_the_code_stops_its_exports(shop):
     assert shop.write("feed") == [2, 3, 4]
 
 
+def test_list_that_was_renamed_with_its_id_column_stops_its_exports(shop):
+    def write_other(name, **others):
+        with open_step(shop.node, outputs=[comity.Asset(name, subject="member")]) as step:
+            step.write(name, pd.DataFrame({"member": [1, 2], **others}))
+
+    shop.start()
+    write_other("members", plan="a")
+    assert shop.write("feed") == [2, 3, 4]
+    write_other("opt_outs")
+    assert list_codes(shop.write, "feed") == STALE
+    shop.change_policy('without_listed = { id = "opt_outs" }')
+    assert shop.write("feed") == [3, 4]
+
+
+@pytest.mark.parametrize("is_renamed", [True, False])
+def test_filtered_table_that_is_renamed_before_its_first_version_stops_its_exports(shop, is_renamed):
+    shop.start()
+    shop.write("raw")
+    assert shop.write("plain", "raw") == [1, 2, 3, 4]
+    shop.write("renamed", "raw")
+    assert list_codes(shop.write, "plain", "renamed") == STALE
+    if is_renamed:
+        shop.change_policy(table="internal", renamed=f"internal\n{OPT_OUTS}")
+        shop.write("renamed", "raw")
+    else:
+        shop.write("table", "raw")
+    assert shop.write("plain", "renamed") == ([2, 3, 4] if is_renamed else [1, 2, 3, 4])
+
+
+def write_list_with_subject(shop, subject, **columns):
+    with open_step(shop.node, outputs=[comity.Asset("people", subject=subject)]) as step:
+        step.write("people", pd.DataFrame(columns))
+
+
+def test_list_does_not_take_its_ids_from_the_wrong_column(shop):
+    def export():
+        with open_step(shop.node, outputs=["feed"]) as step:
+            step.write("feed", pd.DataFrame({"member": [1, 2], "plan": ["a", "b"]}))
+        return list(pd.read_parquet(shop.folder / "feed.parquet")["plan"])
+
+    shop.harness.create_coalition(
+        "home", [shop.node], shop.build_policy('without_listed = { member = "people" }')
+    )
+    write_list_with_subject(shop, "ticket", ticket=[7], member=[1])
+    assert list_codes(export) == STALE
+    write_list_with_subject(shop, "member", ticket=[7], member=[1])
+    assert export() == ["b"]
+
+
+def test_change_of_the_id_column_is_a_loss_even_in_a_list_of_one(shop):
+    shop.harness.create_coalition("home", [shop.node], shop.build_policy())
+    write_list_with_subject(shop, "person", id=[7], person=[1])
+    assert shop.write("feed") == [2, 3, 4]
+    write_list_with_subject(shop, "id", id=[7], person=[1])
+    assert list_codes(shop.write, "feed") == ["list_loss_unconfirmed"]
+
+
 def test_renamed_list_must_not_have_lost_its_entries(shop):
     shop.start(listed=(1, 2))
     with open_step(shop.node, outputs=[comity.Asset("opt_outs", subject="id")]) as step:

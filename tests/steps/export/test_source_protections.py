@@ -76,3 +76,23 @@ def test_json_text_with_a_withheld_key_is_refused_until_the_key_is_removed(shop)
     rows.assign(prefs='{"lang": "en"}').to_csv("customers.csv", index=False)
     shop.export()
     assert read_sent_rows()["prefs"] == ['{"lang": "en"}']
+
+
+def test_source_cannot_borrow_the_filter_of_an_unhashed_asset(shop):
+    def connect():
+        return closing(duckdb.connect("crm.duckdb"))
+
+    policy = build_export_policy().replace(
+        '"*/customers"\n', '"*/customers"\nunbound = true\nwithout_flagged = ["opted_out"]\n'
+    )
+    shop.harness.create_coalition("home", [shop.node], policy)
+    rows = "select * from (values ('a', 'north', false), ('b', 'south', true)) t(id, region, opted_out)"
+    shop.record(
+        comity.Asset("customers", table=comity.Table("customers", connect, digest=False)), comity.Query(rows)
+    )
+    with connect() as connection:
+        connection.execute(f"copy ({rows}) to 'raw.csv'")
+
+    assert shop.list_refusal_codes("--source-asset", "customers", source="raw.csv") == ["content_changed"]
+    shop.export("--table", "customers", source="crm.duckdb")
+    assert read_sent_rows() == {"id": ["a"], "region": ["north"]}
