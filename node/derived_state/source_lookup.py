@@ -12,7 +12,7 @@ from comity.node.client.step_schemas import DatasetLocation
 from comity.node.client.stored_data_schemas import RelationBuild
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import list_effective_heads
-from comity.node.derived_state.applied_lists import ListTracer
+from comity.node.derived_state.applied_lists import find_own_lists
 from comity.node.derived_state.assets import format_local_asset_name, is_asset_governed, resolve_asset_id
 from comity.node.derived_state.automation_credentials import get_default_environment
 from comity.node.store.state_rows import DatasetRow, RelationRow
@@ -87,7 +87,6 @@ def _describe_asset(core: CoalitionCore, asset: str, location: str = "") -> Reco
     core.coalitions.require_coalitions_available([asset])
     partitions: set[str] = set()
     columns: set[str] = set()
-    tracer = ListTracer(core)
     is_filtered = False
     for coalition in core.coalitions.list_active_cores():
         if is_asset_governed(coalition, asset):
@@ -97,7 +96,8 @@ def _describe_asset(core: CoalitionCore, asset: str, location: str = "") -> Reco
             for version in coalition.record_set.get_all(ids, MaterializationRecord):
                 if version.body.content.bound_by == "nothing":
                     columns.update(map(unescape_column_name, version.body.content.columns))
-                    is_filtered |= bool(tracer.trace(coalition, version))
+                    state = version.header.governance
+                    is_filtered |= bool(state and find_own_lists(core, asset, state.restrictions, ()))
     if not partitions:
         return None
     return RecordedSource(

@@ -735,3 +735,32 @@ def test_dagster_tells_a_renamed_list_from_a_similar_asset(shop, monkeypatch):
     assert run({"opt_outs": "person"}) == {"feed"}
     shop.change_policy('without_listed = { id = "opt_outs" }')
     assert not run({"opt_outs": "person"})
+
+
+@pytest.mark.parametrize("setting", ["sealed", "second_coalition", "restored"])
+def test_rename_and_join_are_refused_in_other_settings(shop, setting):
+    policy = ('sealed = ["internal"]\n' if setting == "sealed" else "") + shop.build_policy()
+    shop.harness.create_coalition("home", [shop.node], policy)
+    if setting == "second_coalition":
+        shop.harness.create_coalition("other", [shop.node], policy)
+    back_up_node(shop.node)
+
+    def write(asset, *sources):
+        with open_step(shop.node, inputs=sources, outputs=[asset]) as step:
+            tables = [step.read(source) for source in sources] or [pd.DataFrame({"id": [1, 2], "plan": "a"})]
+            step.write(asset, pd.concat(tables, ignore_index=True))
+
+    shop.write_list(1)
+    write("raw")
+    write("table", "raw")
+    write("plain", "table")
+    if setting == "restored":
+        restore_node(shop.harness, shop.node, back_up_node(shop.node))
+        shop.node.comity("node", "restore", "--confirm")
+        shop.write_list(1)
+    assert list_codes(write, "plain", "table", "raw") == STALE
+    write("renamed", "raw")
+    assert list_codes(write, "plain", "renamed") == STALE
+    write("table", "raw")
+    write("plain", "table")
+    assert shop.upload("plain") == [2]

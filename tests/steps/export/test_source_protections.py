@@ -91,7 +91,7 @@ def test_source_cannot_borrow_the_filter_of_an_unhashed_asset(shop):
         comity.Asset("customers", table=comity.Table("customers", connect, digest=False)), comity.Query(rows)
     )
     with connect() as connection:
-        connection.execute(f"copy ({rows}) to 'raw.csv'")
+        connection.execute(f"copy (select id, region from ({rows})) to 'raw.csv'")
 
     assert shop.list_refusal_codes("--source-asset", "customers", source="raw.csv") == ["content_changed"]
     shop.export("--table", "customers", source="crm.duckdb")
