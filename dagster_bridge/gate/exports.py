@@ -42,7 +42,6 @@ from comity.steps.lifecycle.exports import (
     OutputCode,
     StepExports,
     build_audit_mode_export,
-    predict_unsupported_scan,
     report_audit_mode_output,
     send_audit_column_report,
 )
@@ -179,7 +178,7 @@ class AuditModeStep:
         return defer_column_reports(
             build_audit_mode_export(self.response, name),
             partial(send_audit_column_report, self.client, self.request),
-            partial(predict_unsupported_scan, self.client, self.request),
+            self.exports.predict_query_refusal if self.exports else None,
         )
 
     def plan_dbt_reports(self, context: StepExecutionContext, tables: EngineTables) -> DbtModels | None:

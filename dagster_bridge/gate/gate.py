@@ -46,7 +46,7 @@ from comity.dagster_bridge.gate.failures import (
     raise_as_dagster_failures,
     shorten_traceback,
 )
-from comity.dagster_bridge.gate.governed_step import GovernedStep
+from comity.dagster_bridge.gate.governed_step import GovernedStep, look_up_filtered_assets
 from comity.dagster_bridge.gate.output_metadata import find_withheld_columns
 from comity.dagster_bridge.gate.output_stores import UnhashedDataOptions
 from comity.dagster_bridge.gate.preview_writes import (
@@ -95,6 +95,7 @@ from comity.steps.dbt.interrupts import stop_dbt_process
 from comity.steps.evidence.measurement import CodeMeasurement, measure_context
 from comity.steps.evidence.sources import attach_sources
 from comity.steps.lifecycle.errors import StepRefused
+from comity.steps.lifecycle.exports import report_defined_assets
 from comity.steps.lifecycle.permit_requests import (
     INTENT_ID_CHARS,
     RUNNABLE_OUTCOMES,
@@ -349,7 +350,9 @@ class Gate:
                 if cached.dbt is not None:
                     defined = list_dbt_ids(self.options.definitions)
                     preview = self.resolve_options(context).preview
-                    cached.dbt.load_relations_in_audit_mode(cached.audit_step.client, defined, preview)
+                    cached.dbt.load_relations_in_audit_mode(
+                        cached.audit_step.client, cached.audit_step.request, defined, preview
+                    )
             if guard is None and not (cached.dbt and cached.dbt.ids):
                 return command
             cached.dbt = cached.dbt or DbtModels({})
@@ -642,6 +645,8 @@ class Gate:
         self._check_shares(context, client, options, response)
         if response.in_audit_mode:
             self._get_cached_decision(context).audit_step = AuditModeStep(client, request, response)
+            defined = look_up_filtered_assets(response, self.options.definitions)
+            report_defined_assets(client, request, response, defined)
         if response.outcome == "ungoverned" and not response.governed_inputs:
             return None
         if response.outcome in RUNNABLE_OUTCOMES:

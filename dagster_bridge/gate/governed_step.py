@@ -56,7 +56,7 @@ from comity.dagster_bridge.introspection.step_facts import (
     iter_op_input_keys,
     list_output_partitions,
 )
-from comity.node.client import CodedReason, PermittedOutput
+from comity.node.client import CodedReason, PermittedOutput, StepResponse
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import AssetName, escape_asset_name
 from comity.steps.enforcement.obligations import is_withholding_data
@@ -819,11 +819,7 @@ class GovernedStep(StepLifecycle):
                 self.input_facts.writes[name] = replace(writes, recomputed=recomputed)
         # Python code can upload what it reads, even if it then returns a table.
         self.input_facts.may_send = not any(DBT_ID in get_asset_metadata(context, key) for key in outputs)
-        if self.response.filtered_assets and self.definitions is not None:
-            defined = {key for assets in iter_executable_assets(self.definitions) for key in assets.keys}
-            for asset in self.response.filtered_assets:
-                key = dg.AssetKey(AssetName.from_id(asset).unescaped_parts)
-                self.input_facts.defined_assets[asset] = key in defined
+        self.input_facts.defined_assets.update(look_up_filtered_assets(self.response, self.definitions))
 
     def _find_lost_writes(self, context: StepExecutionContext) -> LostWrites | None:
         """Return the writes that a restore lost, or `None` if there was no restore."""
@@ -868,3 +864,14 @@ class GovernedStep(StepLifecycle):
             raise build_input_missing_error(
                 f"{name} was not found at its declared location: {exc}", name
             ) from exc
+
+
+def look_up_filtered_assets(response: StepResponse, definitions: dg.Definitions | None) -> dict[str, bool]:
+    """Return whether the project still defines each of the response's `filtered_assets`, if that is known."""
+    if not response.filtered_assets or definitions is None:
+        return {}
+    defined = {key for assets in iter_executable_assets(definitions) for key in assets.keys}
+    return {
+        asset: dg.AssetKey(AssetName.from_id(asset).unescaped_parts) in defined
+        for asset in response.filtered_assets
+    }

@@ -51,7 +51,7 @@ from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import PRODUCTION
 from comity.protocol.serialization.name_escaping import has_member_prefix, quote_asset_for_shell
-from comity.protocol.serialization.toml_values import format_utc_timestamp
+from comity.protocol.serialization.toml_values import format_utc_timestamp, quote_toml_string
 
 STALE_LIST: Final = "input_without_lineage"
 """The cause for a list that may be out of date, or for rows that were filtered with an outdated list."""
@@ -85,6 +85,20 @@ def require_trusted_lists(
             _require_right_id_column(coalition, home, version)
             require_recent(coalition, home, version)
             require_no_loss(coalition, home, version)
+
+
+def require_governed_list(core: CoalitionCore, asset: str) -> None:
+    """Refuse a list that no policy entry matches, because its steps leave no record of its entries."""
+    policies = (coalition.record_set.get_governance() for coalition in core.coalitions.list_active_cores())
+    name = format_local_asset_name(core, asset)
+    if not has_member_prefix(name) and not any(each and each.is_governed(asset) for each in policies):
+        message = f"No policy entry matches the list {name}, so Comity hasn't recorded who is on it."
+        pattern = quote_toml_string(f"*/{name}")
+        hint = (
+            f'Add an entry with pattern = {pattern} and data_class = "internal", publish the'
+            f" policy, and materialize {name} again."
+        )
+        raise RequestRefusedError("list_unusable", message, 409, hint)
 
 
 def find_stale_record_error(

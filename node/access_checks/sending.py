@@ -133,6 +133,18 @@ def require_step_may_proceed(
         return {}
     realm = permits[0].intent.header.realm
     step = StepLists(core, permits, may_send=may_send, defined_assets=defined_assets)
+    return check_step_lists(core, home, step, realm, reports, defined_assets)
+
+
+def check_step_lists(
+    core: CoalitionCore,
+    home: NodeDirectory,
+    step: StepLists,
+    realm: str,
+    reports: Iterable[ListReport],
+    defined_assets: Mapping[str, bool] | None,
+) -> dict[str, dict[str, str]]:
+    """Run the checks of `require_step_may_proceed`. Audit mode runs them too, with predicted permits."""
     require_trusted_lists(core, home, step.list_relied_lists(), realm, reports, defined_assets)
 
     # An export that the step passes on must meet the current rules.

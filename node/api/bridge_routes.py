@@ -131,6 +131,7 @@ from comity.node.intents.runs.audit_mode_counting import (
     record_likely_personal_columns,
     record_predicted_refusal,
 )
+from comity.node.intents.runs.predicted_starts import predict_start
 from comity.node.maintenance.audit_mode_signing import sync_audit_mode
 from comity.node.node_dir.subject_indexes import require_index_uploaded
 from comity.node.notify import lineage_outbox
@@ -173,7 +174,7 @@ async def _decide_step(at: RequestContext, body: StepRequest) -> StepResponse:
         await at.authorize_request(parse_hex_id(body.follows, "follows"))
 
     config = at.dependencies.config
-    mistyped: list[CodedReason] = []
+    predicted: list[tuple[CodedReason, list[str]]] = []
 
     def run_pre_submit_checks() -> tuple[bool, list[str], list[CodedReason]]:
         sync_audit_mode(at.core)
@@ -181,12 +182,14 @@ async def _decide_step(at: RequestContext, body: StepRequest) -> StepResponse:
         warnings, causes = at.project_rules.check_step(at.core, body, is_audit_mode=is_audit_mode)
         typo_warnings, typos = at.project_rules.check_output_names(at.core, body)
         warnings += typo_warnings
-        mistyped.extend(typos)
         list_causes = check_suspect_inputs(at.core, at.dependencies.home, body)
+        test_causes = block_lists_from_tests(at.core, body)
         if is_audit_mode:
             warnings = [*warnings, *(cause.message for cause in (*list_causes, *typos))]
-        else:
-            causes = [*causes, *typos, *list_causes, *block_lists_from_tests(at.core, body)]
+            outputs = sorted({output.asset for output in body.outputs})
+            predicted.extend((cause, outputs) for cause in (*causes, *list_causes))
+            predicted.extend((cause, [str(cause.parameters["asset"])]) for cause in (*typos, *test_causes))
+        causes = [] if is_audit_mode else [*causes, *typos, *list_causes, *test_causes]
         if body.follows:
             return is_audit_mode, warnings, causes
         record_downstream_readers(at.core, body)
@@ -212,9 +215,8 @@ async def _decide_step(at: RequestContext, body: StepRequest) -> StepResponse:
         response = StepResponse(intent="", outcome="refuse", causes=causes)
     elif is_audit_mode:
         response = await _evaluate_in_audit_mode(at, body)
-        for typo in mistyped:
-            assets = [str(typo.parameters["asset"])]
-            prediction = RefusalRequest(body.run, body.step, assets, typo.message, [typo.code])
+        for cause, assets in predicted:
+            prediction = RefusalRequest(body.run, body.step, assets, cause.message, [cause.code])
             await at.service.call(record_predicted_refusal, at.core, prediction)
         if body.inputs:
             realm = await at.service.call(predict_environment, at.core, body.credential, body.ticket)
@@ -235,6 +237,7 @@ async def _decide_step(at: RequestContext, body: StepRequest) -> StepResponse:
 async def _evaluate_in_audit_mode(at: RequestContext, step_request: StepRequest) -> StepResponse:
     """Record how a step in audit mode would have been decided, and let it run unchanged regardless of the outcome."""
     core = at.core
+    filtered: list[str] = []
     try:
         with trio.move_on_after(AUDIT_MODE_PREPARE_TIMEOUT_S):
             await api_steps.prefetch_step_inputs(at.service, step_request)
@@ -247,6 +250,11 @@ async def _evaluate_in_audit_mode(at: RequestContext, step_request: StepRequest)
             record_outcome = at.with_core(coalition).audit_mode_counter.record_step
             await at.service.call(
                 record_outcome, coalition, coalition_step, defaults, at.service.get_reachable_members()
+            )
+        # The step's results already include the reason why no intent can be drafted.
+        with contextlib.suppress(RequestRefusedError):
+            filtered = await at.service.call(
+                predict_start, core, at.dependencies.home, step_request, defaults
             )
     except StoreError:
         raise
@@ -261,6 +269,7 @@ async def _evaluate_in_audit_mode(at: RequestContext, step_request: StepRequest)
         in_audit_mode=True,
         exports=exports,
         is_closed=is_closed,
+        filtered_assets=filtered,
     )
 
 

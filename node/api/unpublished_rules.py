@@ -77,7 +77,7 @@ class ProjectPolicyChecker:
         - The rules contain an error, or they add protection to one of the step's outputs. If the step writes or reads
           an export, protection for any asset upstream of the step counts too.
 
-        In audit mode, each refusal is returned as a warning instead.
+        In audit mode, each refusal is also returned as a warning, and the caller must not enforce it.
 
         Some steps submit a follow-up intent after they have run. The check is skipped for such an intent.
 
@@ -104,7 +104,6 @@ class ProjectPolicyChecker:
             warnings += (
                 f"Outside audit mode, this step would be refused. {each.message}." for each in causes
             )
-            return warnings, []
         return warnings, causes
 
     def check_output_names(

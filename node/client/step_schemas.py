@@ -339,6 +339,8 @@ class StepRequest:
     """Why the step seems to be a test. It then can't write a production filter list. This isn't part of the intent."""
     imported_lists: list[str] | None = None
     """The filter lists that this run of `comity export` read with `--list`. Null for other steps, and before 0.9.0."""
+    defined_assets: dict[str, bool] | None = None
+    """As in `StartRequest`. A step in audit mode has no start, so it repeats its request with this field."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -33,7 +33,7 @@ from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.model_tracer import ModelTracer
 from comity.steps.dbt.model_variables import find_unapproved_variables
 from comity.steps.dbt.plan import DbtPlan, read_plan
-from comity.steps.dbt.undeclared_exports import UndeclaredExports
+from comity.steps.dbt.predicted_refusals import RefusalPredictor
 
 
 def _import_dbt() -> None:
@@ -48,19 +48,19 @@ def _run_without_permits(plan: DbtPlan, arguments: list[str]) -> None:
     if plan.guard is not None and plan.guard.is_required:
         require_supported_dbt()
     tracer = ModelTracer(plan)
-    undeclared = UndeclaredExports(plan)
+    predictor = RefusalPredictor(plan)
 
     def check_selection(manifest: Any, selected: Mapping[str, Relation]) -> str:
-        nonlocal tracer, undeclared
+        nonlocal tracer, predictor
         tracer = ModelTracer(plan, manifest)
-        undeclared = UndeclaredExports(plan, manifest)
+        predictor = RefusalPredictor(plan, manifest)
         plan.stopped.update(find_unapproved_variables(plan, manifest))
         plan.stopped.update(find_mistyped_classes(plan, manifest))
         return explain_guarded_selection(plan.guard, manifest, selected) if plan.guard is not None else ""
 
     def report_model(model: DbtModel) -> None:
         tracer.trace_in_audit_mode(model)
-        record_audit_mode_columns(plan, undeclared, model)
+        record_audit_mode_columns(plan, predictor, model)
 
     run_dbt_in_audit_mode(arguments, report_model, check_selection)
 

@@ -11,8 +11,7 @@ from typing import TYPE_CHECKING
 from comity.node.client import PermittedOutput
 from comity.node.client.export_schemas import ReturnedColumns
 from comity.steps.dbt.plan import DbtPlan, ModelResult, ModelResultsFile
-from comity.steps.dbt.predicted_refusals import predict_refusal
-from comity.steps.dbt.undeclared_exports import UndeclaredExports
+from comity.steps.dbt.predicted_refusals import RefusalPredictor
 from comity.steps.enforcement.export_checks import require_no_pii
 from comity.steps.enforcement.obligations import NOT_ENFORCEABLE, needs_pii_scan
 from comity.steps.engines.contents import EngineRows
@@ -69,7 +68,7 @@ def _translate_engine_errors() -> Generator[None]:
         raise build_unwritable_error(NOT_ENFORCEABLE, str(exc)) from None
 
 
-def record_audit_mode_columns(plan: DbtPlan, undeclared: UndeclaredExports, model: DbtModel) -> None:
+def record_audit_mode_columns(plan: DbtPlan, predictor: RefusalPredictor, model: DbtModel) -> None:
     """Append an export's columns, and a model's predicted refusal, to the results file of a run in audit mode.
 
     Errors are ignored, so that reporting never fails the build.
@@ -80,7 +79,7 @@ def record_audit_mode_columns(plan: DbtPlan, undeclared: UndeclaredExports, mode
         with contextlib.suppress(Exception), model.read_committed_state():
             returned = describe_query_columns(model.engine, model.stored_rows, permitted)
             keys = sorted(model.key_columns)
-    refusal = predict_refusal(plan, undeclared, model)
+    refusal = predictor.predict(model)
     if returned or refusal:
         with contextlib.suppress(OSError):
             result = ModelResult(model.id, "", 0, "", 0, [], "nothing", [], 0, returned=returned)

@@ -29,6 +29,7 @@ from comity.protocol.decision_inputs.column_classes import filter_listed_columns
 from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.dbt.backups import require_private_backups
 from comity.steps.dbt.constraints import require_constraints_met
+from comity.steps.dbt.input_versions import InputVersions
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.plain_sql import PlainSql
 from comity.steps.dbt.plan import DbtPlan
@@ -40,7 +41,7 @@ from comity.steps.dbt.restricting import (
     require_supported_permit,
 )
 from comity.steps.dbt.scans import require_pii_scan
-from comity.steps.dbt.self_test import SelfTest
+from comity.steps.dbt.self_test import HASH, UPLOAD, SelfTest
 from comity.steps.dbt.step_models import DbtModels, find_unsupported_model
 from comity.steps.dbt.undeclared_exports import UndeclaredExports
 from comity.steps.enforcement.column_names import find_allowed_columns
@@ -155,51 +156,59 @@ class _StoredModel(_BuiltModel):
         return f"(select * from {self.stored_rows})"
 
 
-class _SkippedSelfTest(SelfTest):
-    """Assumes that the warehouse passes, because self-tests can cost money and create tables."""
+class _ReadOnlySelfTest(SelfTest):
+    """Skips the self-test that creates tables, and the one whose failure isn't a refusal."""
 
-    def find_failure(self, sql: PlainSql, operation: Operation, kind: ColumnKind = "text") -> str:  # noqa: ARG002
-        return ""
+    def find_failure(self, sql: PlainSql, operation: Operation, kind: ColumnKind = "text") -> str:
+        return "" if operation in (UPLOAD, HASH) else super().find_failure(sql, operation, kind)
 
 
-def predict_refusal(plan: DbtPlan, undeclared: UndeclaredExports, model: DbtModel) -> CodedReason | None:
-    """Return the reason why the next build of a model would be refused under its predicted permit, if there is one."""
-    permitted = plan.predicted.get(model.id)
-    if permitted is None:
+class RefusalPredictor:
+    """Runs the checks of an enforced build on the models that one dbt process has built in audit mode."""
+
+    def __init__(self, plan: DbtPlan, manifest: Any = None) -> None:
+        self._plan = plan
+        self._undeclared = UndeclaredExports(plan, manifest)
+        self._inputs = InputVersions(replace(plan, models=plan.predicted), manifest)
+        self._self_test = _ReadOnlySelfTest()
+
+    def predict(self, model: DbtModel) -> CodedReason | None:
+        """Return the reason why a model's next build would be refused under its predicted permit, if there is one."""
+        permitted = self._plan.predicted.get(model.id)
+        if permitted is None:
+            return None
+        if cause := RelationRules(self._plan.relations).find_target_problem(model.relation.target):
+            return cause
+        if cause := self._plan.stopped.get(model.id):
+            return cause
+        for model_class in (_BuiltModel, _StoredModel):
+            try:
+                self._check_model(model_class(model.adapter, model.node, model.context), permitted)
+            except UnwritableError as exc:
+                return exc.cause
+            except Exception:  # noqa: BLE001, S112  # no error may fail a build in audit mode
+                continue
+            break
         return None
-    if cause := RelationRules(plan.relations).find_target_problem(model.relation.target):
-        return cause
-    if cause := plan.stopped.get(model.id):
-        return cause
-    for model_class in (_BuiltModel, _StoredModel):
-        try:
-            _check_model(plan, undeclared, model_class(model.adapter, model.node, model.context), permitted)
-        except UnwritableError as exc:
-            return exc.cause
-        except Exception:  # noqa: BLE001, S112  # no error may fail a build in audit mode
-            continue
-        break
-    return None
 
-
-def _check_model(
-    plan: DbtPlan, undeclared: UndeclaredExports, model: DbtModel, permitted: PermittedOutput
-) -> None:
-    require_allowed_digest_setting(plan, model, permitted)
-    undeclared.require_no_exposure(model, permitted)
-    undeclared.require_private_schemas(model, permitted)
-    if permitted.all_columns and not permitted.obligations and permitted.export is None:
-        return
-    with model.read_committed_state():
-        if permitted.export is not None:
-            names = list(model.engine.get_column_types(model.stored_rows))
-            require_allowlist(permitted, names)
-            require_private_backups(model)
-            require_pii_scan(model, permitted, names, _SkippedSelfTest())
-        require_supported_permit(model, permitted)
-        if has_restrictions(permitted):
-            withholding, _ = plan_model_restriction(model, permitted, _SkippedSelfTest())
-            require_constraints_met(model, sorted(withholding.query_columns), withholding.columns, ())
-        if permitted.export is not None and model.is_local:
-            rows = EngineRows(model.engine, model.stored_rows, "restricted")
-            require_no_keys_or_ssns(rows.scan_for_pii(permitted), permitted)
+    def _check_model(self, model: DbtModel, permitted: PermittedOutput) -> None:
+        require_allowed_digest_setting(self._plan, model, permitted)
+        self._undeclared.require_no_exposure(model, permitted)
+        self._undeclared.require_private_schemas(model, permitted)
+        if self._plan.inputs:
+            self._inputs.check_parents(model)
+        if permitted.all_columns and not permitted.obligations and permitted.export is None:
+            return
+        with model.read_committed_state():
+            if permitted.export is not None:
+                names = list(model.engine.get_column_types(model.stored_rows))
+                require_allowlist(permitted, names)
+                require_private_backups(model)
+                require_pii_scan(model, permitted, names, self._self_test)
+            require_supported_permit(model, permitted)
+            if has_restrictions(permitted):
+                withholding, _ = plan_model_restriction(model, permitted, self._self_test)
+                require_constraints_met(model, sorted(withholding.query_columns), withholding.columns, ())
+            if permitted.export is not None and model.is_local:
+                rows = EngineRows(model.engine, model.stored_rows, "restricted")
+                require_no_keys_or_ssns(rows.scan_for_pii(permitted), permitted)

@@ -110,35 +110,40 @@ class StepPlan:
 
         `defined` has the unique ID of each of the project's models, keyed by asset name.
         """
-        read = (spec for spec in step.request.inputs if spec.asset in defined and spec.asset not in self.ids)
-        request = RelationsRequest(
-            list(self.ids),
-            [PartitionName(spec.asset, spec.partition) for spec in read],
-            defined=list(defined),
-        )
-        known = fetch_step_relations(step, request)
-        inputs = defaultdict[str, list[InputRelation]](list)
-        for recorded in known.inputs:
-            inputs[defined[recorded.asset]].append(recorded)
+        read = self._list_read_models(step.request, defined)
+        request = RelationsRequest(list(self.ids), read, defined=list(defined))
+        self._set_relations(fetch_step_relations(step, request), defined)
         self.plan = replace(
             self.plan,
-            relations=replace(known, inputs=[], roles={}),
-            roles={defined[name]: role for name, role in known.roles.items()},
-            inputs=inputs,
             defined_assets=list(defined),
             names={model: name for name, model in defined.items()},
             is_preview=bool(step.response.apart),
         )
 
     def load_relations_in_audit_mode(
-        self, client: NodeClient, defined: Mapping[str, str], preview: str
+        self, client: NodeClient, step: StepRequest, defined: Mapping[str, str], preview: str
     ) -> None:
         """Load the part of `load_relations` that predictions need, without waiting for the node."""
         with suppress(NodeError):
-            request = RelationsRequest(realm=preview, defined=list(defined))
+            read = [] if preview else self._list_read_models(step, defined)
+            request = RelationsRequest(inputs=read, realm=preview, defined=list(defined), with_gaps=True)
             known = fetch_relations(RetryingClient(client, 0.0), request)
-            roles = {defined[name]: role for name, role in known.roles.items()}
-            self.plan = replace(self.plan, relations=replace(known, roles={}), roles=roles)
+            # An input that was built in audit mode is rebuilt or adopted before its readers are enforced.
+            inputs = [each for each in known.inputs if "audit_mode" not in each.gaps]
+            self._set_relations(replace(known, inputs=inputs), defined)
+
+    def _list_read_models(self, step: StepRequest, defined: Mapping[str, str]) -> list[PartitionName]:
+        read = (spec for spec in step.inputs if spec.asset in defined and spec.asset not in self.ids)
+        return [PartitionName(spec.asset, spec.partition) for spec in read]
+
+    def _set_relations(self, known: RelationsResponse, defined: Mapping[str, str]) -> None:
+        inputs = defaultdict[str, list[InputRelation]](list)
+        for recorded in known.inputs:
+            inputs[defined[recorded.asset]].append(recorded)
+        roles = {defined[name]: role for name, role in known.roles.items()}
+        self.plan = replace(
+            self.plan, relations=replace(known, inputs=[], roles={}), roles=roles, inputs=inputs
+        )
 
     def fetch_lineage(self, client: NodeClient, request: StepRequest) -> None:
         self.load_lineage(request, fetch_model_lineage(client, list(self.ids)))

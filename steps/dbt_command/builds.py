@@ -107,12 +107,16 @@ def _check_model(task: DbtTask, step: StepLifecycle, name: str, output: Permitte
         step.view_outputs[output.asset] = project.parents[name]
 
 
+def look_up_filtered_assets(task: DbtTask, step: StepLifecycle) -> dict[str, bool]:
+    models = task.project.models
+    return {asset: AssetName.from_id(asset).path in models for asset in step.response.filtered_assets}
+
+
 def _collect_input_facts(task: DbtTask, step: StepLifecycle, models: DbtModels) -> None:
     """Hash the tables whose records have gaps, because without an event log nothing else can close or prove a gap."""
     project = task.project
     facts = step.input_facts
-    for asset in step.response.filtered_assets:
-        facts.defined_assets[asset] = AssetName.from_id(asset).path in project.models
+    facts.defined_assets.update(look_up_filtered_assets(task, step))
     inputs = [spec.asset for spec in step.request.inputs if step.should_verify_input(spec.asset)]
     retained = list(filter(project.is_incremental, models.ids)) if step.response.restore_periods else []
     evidence = {name: project.collect_write_evidence(name) for name in inputs}

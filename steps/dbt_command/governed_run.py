@@ -18,11 +18,16 @@ from comity.steps.dbt.interrupts import interrupt_once
 from comity.steps.dbt.mistyped_classes import find_mistyped_classes
 from comity.steps.dbt.model_tracer import ModelTracer
 from comity.steps.dbt.offline_relations import look_up_relations
-from comity.steps.dbt.predicted_refusals import RefusalReporter
+from comity.steps.dbt.predicted_refusals import RefusalPredictor, RefusalReporter
 from comity.steps.dbt.relation_rules import RelationRules
 from comity.steps.dbt.step_models import DbtModels
-from comity.steps.dbt.undeclared_exports import UndeclaredExports
-from comity.steps.dbt_command.builds import build_refusal, check_model_writes, record_model, start_models
+from comity.steps.dbt_command.builds import (
+    build_refusal,
+    check_model_writes,
+    look_up_filtered_assets,
+    record_model,
+    start_models,
+)
 from comity.steps.dbt_command.data_tests import DataTestReporter
 from comity.steps.dbt_command.decision import (
     CommandOptions,
@@ -33,7 +38,11 @@ from comity.steps.dbt_command.decision import (
 from comity.steps.dbt_command.task import DbtTask, log_to_dbt
 from comity.steps.evidence.measurement import CodeMeasurement
 from comity.steps.lifecycle.errors import NodeUnavailable, StepDeferred, StepError, build_node_access_error
-from comity.steps.lifecycle.exports import build_audit_mode_export, send_audit_column_report
+from comity.steps.lifecycle.exports import (
+    build_audit_mode_export,
+    report_defined_assets,
+    send_audit_column_report,
+)
 from comity.steps.lifecycle.permit_requests import report_refusal
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.node_access.descriptions import send_descriptions
@@ -126,17 +135,21 @@ class GovernedRun:
         exports = (build_audit_mode_export(step.response, name) for name in self._models.ids)
         self._models.set_audit_plan(filter(None, exports))
         if step.response.in_audit_mode:
+            defined = look_up_filtered_assets(self._task, step)
+            report_defined_assets(step.client, step.request, step.response, defined)
             self._models.load_lineage(step.request, self._task.lineage)
             preview = find_preview(self._options.credential)
-            self._models.load_relations_in_audit_mode(step.client, self._task.project.models, preview)
+            self._models.load_relations_in_audit_mode(
+                step.client, step.request, self._task.project.models, preview
+            )
             install_build_observer(ModelTracer(self._models.plan, self._task.manifest).trace_in_audit_mode)
             check_model_writes(self._task, step, self._models)
             RefusalReporter(step.client, step.request, self._models).add_permits_to_plan(
                 self._task.project.manifest
             )
             self._models.plan.stopped.update(find_mistyped_classes(self._models.plan, self._task.manifest))
-        undeclared = UndeclaredExports(self._models.plan, self._task.manifest)
-        install_build_observer(partial(record_audit_mode_columns, self._models.plan, undeclared))
+        predictor = RefusalPredictor(self._models.plan, self._task.manifest)
+        install_build_observer(partial(record_audit_mode_columns, self._models.plan, predictor))
 
     def _check_unpermitted_models(self, get_client: Callable[[], NodeClient]) -> None:
         request = RelationsRequest(list(self._models.ids), realm=find_preview(self._options.credential))

@@ -20,25 +20,30 @@ ColumnReporter: TypeAlias = Callable[[ReturnedColumns], None]
 def defer_column_reports(
     permitted: PermittedOutput | None,
     report: ColumnReporter,
-    predict: Callable[[Engine, ReturnedColumns], None] | None = None,
+    predict: Callable[[str], contextlib.AbstractContextManager[Callable[[Engine, str], None]]] | None = None,
 ) -> Generator[Callable[[Engine, str], None] | None]:
     """Collect an export's column descriptions during a database write, and report them after the write.
 
     This context manager yields the callback that collects the descriptions, to be passed to `publishing.publish_query`.
     It yields `None` if the output isn't an export. When the block exits and the database engine is no longer in use,
-    the descriptions are passed to the function `report`, and then to `predict`, which is for audit mode.
+    the descriptions are passed to the function `report`. In audit mode, `predict` provides a second callback.
     """
     if permitted is None or permitted.export is None:
         yield None
         return
-    reports: list[tuple[Engine, ReturnedColumns]] = []
+    reports: list[ReturnedColumns] = []
+
+    def describe(engine: Engine, rows: str) -> None:
+        reports.append(describe_query_columns(engine, rows, permitted))
+        if scan is not None:
+            scan(engine, rows)
+
     try:
-        yield lambda engine, rows: reports.append((engine, describe_query_columns(engine, rows, permitted)))
+        with predict(permitted.asset) if predict else contextlib.nullcontext() as scan:
+            yield describe
     finally:
-        for engine, returned in reports:
+        for returned in reports:
             report(returned)
-            if predict is not None:
-                predict(engine, returned)
 
 
 def describe_query_columns(engine: Engine, rows: str, permitted: PermittedOutput) -> ReturnedColumns:

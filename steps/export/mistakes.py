@@ -10,10 +10,13 @@ from typing import Any, Final
 
 from comity.node.client import PermittedOutput
 from comity.protocol.decision_inputs.column_classes import filter_listed_columns
+from comity.protocol.decision_inputs.setting_names import get_setting_name
+from comity.protocol.decision_inputs.value_obligations import ROW_FILTERS
 from comity.protocol.serialization.name_escaping import AssetName, unescape_asset_names
-from comity.steps.enforcement.column_names import find_replaced_columns
+from comity.steps.enforcement.column_names import find_matching_columns, find_replaced_columns
 from comity.steps.enforcement.export_checks import format_column_names
 from comity.steps.enforcement.nested_fields import require_no_unrestrictable_columns
+from comity.steps.enforcement.obligations import parse_column_obligations
 from comity.steps.enforcement.restriction import iter_nested_columns
 from comity.steps.tables.arrow import Table, pa, pc
 from comity.steps.tables.formats import build_unwritable_error
@@ -112,6 +115,14 @@ def require_csv_types(schema: Any, permitted: PermittedOutput) -> None:
 def require_allowlisted_columns(names: list[str], permitted: PermittedOutput) -> None:
     """Refuse a source that lacks an allowlisted column, because the recipient would silently lose that column."""
     if missing := [name for name in permitted.columns if not filter_listed_columns(names, [name])]:
+        # The option can't help if a row filter needs one of the columns.
+        for obligation in parse_column_obligations(permitted.obligations, names):
+            if obligation.code in ROW_FILTERS and not find_matching_columns(names, obligation.column):
+                text = (
+                    f"The source lacks the column {obligation.column!r}, which `{get_setting_name(obligation.code)}`"
+                    " needs to filter the rows. Restore the column, or use its new name in the export's policy entry."
+                )
+                raise build_unwritable_error("obligation_column_missing", text, column=obligation.column)
         raise build_unwritable_error(
             "export_not_sendable",
             f"The source lacks these allowlisted columns, so the file would too: {format_column_names(missing)}."

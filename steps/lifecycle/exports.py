@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import tomllib
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
@@ -45,7 +45,12 @@ from comity.protocol.serialization.name_escaping import (
     split_asset_name,
 )
 from comity.steps.enforcement.column_names import find_allowed_columns
-from comity.steps.enforcement.export_checks import get_asset_path, looks_like_email, require_allowlist
+from comity.steps.enforcement.export_checks import (
+    get_asset_path,
+    looks_like_email,
+    require_allowlist,
+    require_no_pii,
+)
 from comity.steps.enforcement.obligations import ERROR_COLUMNS_MAX
 from comity.steps.engines.exports import ColumnReporter, require_scan_support
 from comity.steps.engines.table import Query
@@ -467,6 +472,28 @@ class StepExports:
         )
         send_column_report(self._client, self._request, self._reported_columns[returned.asset])
 
+    @contextlib.contextmanager
+    def predict_query_refusal(self, asset: str) -> Generator[Callable[[Engine, str], None]]:
+        """Yield the PII scan of an export's query in audit mode. The node isn't called while the database is open."""
+        from comity.steps.engines.contents import EngineRows
+
+        permits = [each for each in predict_permits(self._client, self._request) if each.asset == asset]
+        causes: list[CodedReason] = []
+
+        def scan(engine: Engine, rows: str) -> None:
+            for output in map(self.apply_local_settings, permits[-1:]):
+                try:
+                    if output.has_allowlist:
+                        allowed = find_allowed_columns(list(engine.get_column_types(rows)), output)
+                        require_scan_support(engine, list(allowed.values()), output)
+                    require_no_pii(EngineRows(engine, rows, "restricted").scan_for_pii(output), output)
+                except UnwritableError as exc:
+                    causes.append(replace(exc.cause, parameters={"asset": asset}))
+
+        yield scan
+        for cause in causes:
+            report_predicted_refusal(self._client, self._request, cause)
+
     def report_unread_columns(self, output: PermittedOutput, value: object) -> None:
         """Report the column names of an output that no other asset reads, for use by `comity policy review`.
 
@@ -516,6 +543,15 @@ def predict_permits(client: NodeClient, request: StepRequest) -> list[PermittedO
         return []
     # An output that would wait, for example for an approval, gets the same restrictions once it may run.
     return [output for lifted in reversed(response.lifted) for output in lifted] + response.outputs
+
+
+def report_defined_assets(
+    client: NodeClient, request: StepRequest, response: StepResponse, defined: dict[str, bool]
+) -> None:
+    """Repeat a request in audit mode, so that the node can tell renamed assets from similar ones."""
+    if response.filtered_assets:
+        with contextlib.suppress(NodeError):
+            _select_report_client(client).submit_step(replace(request, wait_s=0.0, defined_assets=defined))
 
 
 def report_predicted_refusal(client: NodeClient, request: StepRequest, cause: CodedReason) -> None:
@@ -655,25 +691,6 @@ def _predict_lost_columns(client: NodeClient, request: StepRequest, name: str, c
                 require_upstream_columns_kept(output, columns)
             except UnwritableError as exc:
                 report_predicted_refusal(client, request, exc.cause)
-                return
-
-
-def predict_unsupported_scan(
-    client: NodeClient, request: StepRequest, engine: Engine, returned: ReturnedColumns
-) -> None:
-    """Report the refusal of an export with an allowlist, whose database can't scan it for PII."""
-    if engine.can_search:
-        return
-    for output in predict_permits(client, request):
-        if output.asset == returned.asset and output.has_allowlist:
-            try:
-                require_scan_support(
-                    engine, list(find_allowed_columns(returned.columns, output).values()), output
-                )
-            except UnwritableError as exc:
-                report_predicted_refusal(
-                    client, request, replace(exc.cause, parameters={"asset": output.asset})
-                )
                 return
 
 

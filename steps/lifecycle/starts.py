@@ -54,6 +54,7 @@ from comity.steps.storage.samples_and_previews import get_output_folder
 
 _EXPIRED_PERMIT_CODES: Final = ("permit_expired", "voted_twice")
 """The cause codes which mean that a permit is no longer valid, but that a new permit may be granted."""
+_LIST_CODES: Final = ("input_without_lineage", "list_loss_unconfirmed", "list_unusable")
 _DECISION_CHANGED: Final = "not_permitted"
 """The error code for a decision that changed after the step requested it, for example because a credential was revoked.
 """
@@ -202,6 +203,9 @@ def _build_start_error(
     if error.code == _DECISION_CHANGED:
         with contextlib.suppress(NodeError):
             response = client.get_step(response.intent, 0.0)
+    # These checks cover the whole step, and their messages specify the asset, which may not be the first one.
+    if error.code in _LIST_CODES and len({output.asset for output in response.outputs}) > 1:
+        return translate_node_error(StepRefused, "Cannot start the step", error, response)
     return translate_node_error(StepRefused, f"Cannot start materializing {asset}", error, response)
 
 

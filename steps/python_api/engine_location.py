@@ -9,7 +9,6 @@ import contextlib
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
-from functools import partial
 from typing import Any
 
 from comity.node.client import NodeError, NotFoundError, PermittedOutput
@@ -35,7 +34,7 @@ from comity.steps.engines.step_written_tables import (
 from comity.steps.engines.table import Query, Table
 from comity.steps.lifecycle.engine_output import EngineOutput
 from comity.steps.lifecycle.errors import WriteRefused, translate_node_error
-from comity.steps.lifecycle.exports import build_audit_mode_export, predict_unsupported_scan
+from comity.steps.lifecycle.exports import build_audit_mode_export
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.lifecycle.versions import NewVersion
 from comity.steps.project_stores.stored_content import UNREAD, ProjectStoreInput
@@ -178,7 +177,7 @@ class EngineTableLocation(AssetLocation):
         export_recorder = defer_column_reports(
             export if isinstance(self._query, Query) else None,
             lifecycle.exports.report_columns,
-            None if permitted else partial(predict_unsupported_scan, lifecycle.client, lifecycle.request),
+            None if permitted else lifecycle.exports.predict_query_refusal,
         )
         with (
             export_recorder as note,

@@ -321,6 +321,10 @@ def _add_rename_advice(
         f"{review.name} may be a renamed export. The suggested allowlist would export data that an entry protects.",
         *carry_over,
         "If it is a different export, write its `keep` list yourself, or review it in a terminal without --yes.",
+        (
+            f"If you no longer use the name {review.name}, retire it instead: give it an entry with only"
+            f' `data_class = "{RETIRED}"` and `keep = []`.'
+        ),
     )
     return replace(review, rename_advice=advice)
 
@@ -331,6 +335,7 @@ def _limit_unattended_reviews(
     """Return the reviews without the suggestions that would undo a person's decision, which `--yes` must not accept."""
     published = [old for epoch in coalition.epochs for old in get_epoch_policies(coalition, epoch).values()]
     limited: list[_ExportReview] = []
+    renamed: list[_ExportReview] = []
     for review in (review for review in reviews if review.is_undecided):
         entry = policy.find_entry(review.export.asset)
         if "keep" in entry:
@@ -348,8 +353,13 @@ def _limit_unattended_reviews(
                 )
             continue
         elif review.rename_advice:
-            raise _RenamedExportError("\n".join(("No decisions were saved.", *review.rename_advice)))
+            renamed.append(review)
         limited.append(review)
+    # After two renames, the name in between is reported too, so the one that ran last comes first.
+    if renamed:
+        renamed.sort(key=lambda review: review.export.noted_at, reverse=True)
+        advice = (line for review in renamed for line in review.rename_advice)
+        raise _RenamedExportError("\n".join(("No decisions were saved.", *advice)))
     return limited
 
 

@@ -403,7 +403,7 @@ def _build_explain_response(
                 core, context.intent.body, _predict_permitted_outputs(context, evaluation)
             ),
             context.intent.body.classes,
-            _predict_claims(evaluation),
+            predict_claims(evaluation),
             {},
         ),
         causes=[*causes, *limits.causes],
@@ -449,10 +449,10 @@ def _list_asset_weights(context: EvaluationContext, evaluation: Evaluation) -> l
 def _predict_permitted_outputs(
     context: EvaluationContext, evaluation: Evaluation | EvaluationFault
 ) -> list[PermittedOutput]:
-    return build_outputs_from_claims(context.intent.body, _predict_claims(evaluation), context.governance)
+    return build_outputs_from_claims(context.intent.body, predict_claims(evaluation), context.governance)
 
 
-def _predict_claims(evaluation: Evaluation | EvaluationFault) -> list[Claim]:
+def predict_claims(evaluation: Evaluation | EvaluationFault) -> list[Claim]:
     classes = () if isinstance(evaluation, EvaluationFault) else evaluation.classes
     return [
         Claim(

@@ -10,14 +10,14 @@ from functools import cache
 from typing import Final, Literal, TypeAlias
 
 from comity.node.access_checks.authorization import AccessGrant, authorize_access
-from comity.node.access_checks.list_trust import require_no_loss
+from comity.node.access_checks.list_trust import require_governed_list, require_no_loss
 from comity.node.access_checks.request import AccessRequest, list_step_permits
 from comity.node.client.permit_values import FilterListValues, PermitValues, compute_pseudonym_key_id
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import StepResponse
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import list_linked_intents
-from comity.node.derived_state.assets import require_governance
+from comity.node.derived_state.assets import require_governance, resolve_asset_id
 from comity.node.derived_state.step_responses import PERMITTED_OUTCOMES
 from comity.node.intents.deciding import decisions
 from comity.node.intents.drafting.filter_lists import (
@@ -315,6 +315,7 @@ def _get_authorized_list(
     """
     list_version = find_filter_list_version(grant.request.core, intent, name)
     if list_version is None:
+        require_governed_list(grant.request.core, resolve_asset_id(grant.request.core, name))
         hint = (
             "A list must be an unpartitioned, governed asset that your organization materializes in a"
             " separate step."

@@ -144,3 +144,21 @@ def test_first_allowlist_may_keep_personal_columns_but_not_every_column(project)
     project.publish({"*/out/vendor": 'outgoing\nkeep = ["*"]'}, status=2)
     project.publish({"*/out/vendor": 'outgoing\nkeep = ["plan"]\nkeep_personal = ["customer_id"]'})
     assert list(project.write("out/vendor")) == ["customer_id", "plan"]
+
+
+@pytest.mark.slow
+def test_review_after_two_renames_covers_both_names(project):
+    project.publish({"*/out/vendor": FILTERED})
+    expected = project.write("out/vendor")
+    project.expect_blocked("out/between")
+    project.expect_blocked("out/mailer")
+    refusal = project.run("review", "--yes", status=2)
+
+    printed = re.search(r'(?s)\[\[assets]]\npattern = "\*/out/mailer".*?\n(?=If it is)', refusal)[0]
+    settings = re.search(r"name out/between, .*`(.*)` and `(.*)`", refusal).groups()
+    retired = "\n".join(['[[assets]]\npattern = "*/out/between"', *settings])
+    text = project.file.read_text()
+    project.file.write_text(text.replace("[[assets]]", f"{printed}\n{retired}\n[[assets]]", 1))
+    project.run("review", "--yes")
+    pd.testing.assert_frame_equal(project.write("out/mailer"), expected)
+    project.expect_blocked("out/between")

@@ -167,3 +167,16 @@ def test_canceled_upload_whose_temporary_file_remains_is_not_run_again(tmp_path,
         upload_file(io.BytesIO(b"id"), sha256(b"id").hexdigest(), destination, lambda _: None, last_check)
     (remaining,) = tmp_path.iterdir()
     assert str(remaining) in str(raised.value)
+
+
+@pytest.mark.slow
+def test_missing_id_column_of_a_filter_gets_no_option(shop):
+    shop.start(f'{VENDOR}\nwithout_listed = {{ id = "optouts" }}')
+    Path("optouts.csv").write_text("id\n8\n")
+    options = ("--list", "optouts=optouts.csv", "--id-column", "id")
+    Path("customers.csv").write_text(CUSTOMERS.replace("id,", "number,"))
+    assert shop.list_refusal_codes(*options) == ["obligation_column_missing"]
+    assert not find_advised_options(shop.export(*options, status=1))
+    Path("customers.csv").write_text(CUSTOMERS)
+    shop.export(*options)
+    assert read_sent_rows()["id"] == ["007", "9"]
