@@ -26,6 +26,7 @@ from comity.steps.dbt import adapters
 from comity.steps.dbt.built_relation import SqlCheckedRows
 from comity.steps.dbt.plain_sql import PlainSql
 from comity.steps.dbt.plan import ModelResult
+from comity.steps.dbt.predicted_refusals import _ReadOnlySelfTest
 from comity.steps.dbt.scans import require_pii_scan
 from comity.steps.dbt.self_test import SelfTest
 from comity.steps.engines.adapters.duckdb import DuckDBEngine
@@ -202,7 +203,8 @@ def test_pii_scan_fails_instead_of_skipping_candidates(monkeypatch):
         scan_rows_for_pii(engine, "t", ["a"])
 
 
-def test_export_is_refused_if_the_pii_scan_fails_its_self_test():
+@pytest.mark.parametrize("self_test", [SelfTest, _ReadOnlySelfTest], ids=["enforced", "audit_mode"])
+def test_export_is_refused_if_the_pii_scan_fails_its_self_test(self_test):
     engine, _ = create_parsing_engine("redshift", {"n": "integer", "v": "varchar"})
     model = SimpleNamespace(
         is_metered=True,
@@ -215,7 +217,7 @@ def test_export_is_refused_if_the_pii_scan_fails_its_self_test():
     permitted = replace(build_permitted_output("a/b", ["v"], []), export=ExportTerms("listed"))
     assert has_text_to_scan(engine, "t", permitted)
     with pytest.raises(UnwritableError, match="self-test") as refusal:
-        require_pii_scan(model, permitted, ["v"], SelfTest())
+        require_pii_scan(model, permitted, ["v"], self_test())
     assert not has_text_to_scan(engine, "t", permitted)
 
     plain = tomllib.loads(str(refusal.value).split("`")[-2])["plain"]

@@ -177,3 +177,22 @@ def test_duckdb_backup_is_reported_without_failing(shop):
     shop.query("create table repeat_buyers__comity_withheld as select 'secret' as name")
     assert "repeat_buyers__comity_withheld" in shop.dbt("build").expect(0).output
     assert "repeat_buyers__comity_withheld" in inspect_assets(shop, 0)["repeat_buyers"]["reason"]
+
+
+def test_export_with_a_readable_backup_is_refused_until_the_printed_revoke(shop, postgresql):
+    target, run_query = postgresql
+    (shop.folder / "profiles.yml").write_text(json.dumps({"shop": {"target": "t", "outputs": {"t": target}}}))
+    backup = "main.renamed__comity_withheld"
+    run_query(f"create schema main authorization builder; create table {backup} as select 'secret' as name")
+    run_query(f"grant select on {backup} to vendor")
+    shop.start()
+    message = shop.dbt("build").expect(1, repeat_buyers="error").messages["repeat_buyers"]
+
+    shop.node.comity("audit-mode", "start", "repeat_buyers")
+    shop.dbt("run", "--select", "repeat_buyers").expect(0)
+    rows = shop.node.comity("audit-mode", "report")["observations"]
+    assert [row["code"] for row in rows if row["outcome"] == "refuse"] == ["restriction_not_enforceable"]
+
+    shop.node.comity("audit-mode", "end", "repeat_buyers")
+    run_query(message.split("`")[1])
+    shop.dbt("build").expect(0)
