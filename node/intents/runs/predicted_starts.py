@@ -41,6 +41,10 @@ class _PredictedLists(StepLists):
     def find_lost_list(self, table: str) -> AppliedList | None:
         return None if self.has_untraced_inputs else super().find_lost_list(table)
 
+    def find_misplaced_list(self, table: str) -> AppliedList | None:
+        found = None if self.has_untraced_inputs else super().find_misplaced_list(table)
+        return None if found and self._core.read_audit_mode().covers(found.renamed_from) else found
+
 
 def predict_start(
     core: CoalitionCore, home: NodeDirectory, request: StepRequest, defaults: StepDefaults

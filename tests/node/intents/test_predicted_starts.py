@@ -121,6 +121,16 @@ def test_missing_filter_is_predicted(shop, sources):
     shop.expect_prediction(STALE, "plain", *sources)
 
 
+def test_unwritten_filtered_table_is_predicted_unless_it_is_in_audit_mode(shop):
+    shop.start({name: entry for name, entry in ENTRIES.items() if name != "*/feed"})
+    shop.write("raw")
+    shop.write("renamed", "raw")
+    shop.expect_prediction(STALE, "plain", "renamed")
+    shop.node.comity("audit-mode", "start", "table")
+    shop.write("plain", "renamed")
+    assert shop.list_predicted() == {}
+
+
 def test_inputs_and_lists_in_audit_mode_are_assumed_to_be_enforced_first(shop):
     shop.start()
     shop.write("table")
