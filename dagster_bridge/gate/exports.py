@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 import dagster as dg
 
 from comity.dagster_bridge.gate.engine_outputs import is_engine_output
-from comity.dagster_bridge.gate.governed_step import GovernedStep
+from comity.dagster_bridge.gate.governed_step import GovernedStep, look_up_filtered_assets
 from comity.dagster_bridge.introspection.export_detection import (
     ExportHints,
     get_dbt_manifest,
@@ -34,7 +34,9 @@ from comity.dagster_bridge.introspection.return_types import (
     iter_step_producers,
 )
 from comity.dagster_bridge.introspection.step_facts import get_asset_metadata, get_step_asset_id
-from comity.node.client import NodeClient, StepRequest, StepResponse
+from comity.node.client import CodedReason, NodeClient, StepRequest, StepResponse
+from comity.node.client.stored_data_schemas import explain_pending_list
+from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.engines.engine_base import Engine
 from comity.steps.engines.exports import defer_column_reports
 from comity.steps.lifecycle.errors import WriteRefused, translate_store_errors
@@ -43,6 +45,8 @@ from comity.steps.lifecycle.exports import (
     StepExports,
     build_audit_mode_export,
     report_audit_mode_output,
+    report_defined_assets,
+    report_predicted_refusal,
     send_audit_column_report,
 )
 from comity.steps.node_access.retrying_client import RetryingClient
@@ -155,6 +159,19 @@ class AuditModeStep:
     def predict_direct_writes(self, context: StepExecutionContext, signs: ExportHints, project: Path) -> None:
         self.exports = StepExports(RetryingClient(self.client, 0.0), self.request, project)
         self.exports.check_direct_writes(self.response, _describe_output_code(context, signs))
+
+    def predict_start(self, context: StepExecutionContext, definitions: dg.Definitions | None) -> None:
+        """Report what only Dagster knows about the step's start: renamed assets, and lists that the run also writes."""
+        defined = look_up_filtered_assets(self.response, definitions)
+        report_defined_assets(self.client, self.request, self.response, defined)
+        for name in map(AssetName.from_id, self.response.filter_lists):
+            from comity.dagster_bridge.gate.pending_lists import is_list_pending
+
+            if is_list_pending(context, self.response, dg.AssetKey(name.unescaped_parts), None):
+                message = " ".join(explain_pending_list(name.path))
+                for asset in {output.asset for output in self.request.outputs}:
+                    cause = CodedReason("input_without_lineage", {"asset": asset}, message=message)
+                    report_predicted_refusal(self.client, self.request, cause)
 
     def inspect_output(self, name: str, value: object) -> None:
         check_written_result(self, name, value)

@@ -46,7 +46,7 @@ from comity.dagster_bridge.gate.failures import (
     raise_as_dagster_failures,
     shorten_traceback,
 )
-from comity.dagster_bridge.gate.governed_step import GovernedStep, look_up_filtered_assets
+from comity.dagster_bridge.gate.governed_step import GovernedStep
 from comity.dagster_bridge.gate.output_metadata import find_withheld_columns
 from comity.dagster_bridge.gate.output_stores import UnhashedDataOptions
 from comity.dagster_bridge.gate.preview_writes import (
@@ -95,7 +95,6 @@ from comity.steps.dbt.interrupts import stop_dbt_process
 from comity.steps.evidence.measurement import CodeMeasurement, measure_context
 from comity.steps.evidence.sources import attach_sources
 from comity.steps.lifecycle.errors import StepRefused
-from comity.steps.lifecycle.exports import report_defined_assets
 from comity.steps.lifecycle.permit_requests import (
     INTENT_ID_CHARS,
     RUNNABLE_OUTCOMES,
@@ -644,9 +643,9 @@ class Gate:
             return None
         self._check_shares(context, client, options, response)
         if response.in_audit_mode:
-            self._get_cached_decision(context).audit_step = AuditModeStep(client, request, response)
-            defined = look_up_filtered_assets(response, self.options.definitions)
-            report_defined_assets(client, request, response, defined)
+            audit_step = AuditModeStep(client, request, response)
+            self._get_cached_decision(context).audit_step = audit_step
+            audit_step.predict_start(context, self.options.definitions)
         if response.outcome == "ungoverned" and not response.governed_inputs:
             return None
         if response.outcome in RUNNABLE_OUTCOMES:

@@ -18,7 +18,7 @@ _ENDED_WITHOUT_FAILURE: Final = {dg.DagsterEventType.STEP_SUCCESS, dg.DagsterEve
 
 
 def is_list_pending(
-    context: StepExecutionContext, response: StepResponse, key: dg.AssetKey, recorded: RecordedList
+    context: StepExecutionContext, response: StepResponse, key: dg.AssetKey, recorded: RecordedList | None
 ) -> bool:
     """Check whether this run was meant to write a list, but hadn't done so when the current step got its permit."""
     writer = _find_writing_step(context, key)
@@ -31,7 +31,10 @@ def is_list_pending(
     if not _has_finished(context, writer, key):
         return True
     # Unless Dagster ran the list's step first, the list may have been recorded after the permit.
-    return _get_root_name(writer) not in _collect_upstream(context, own) and recorded.is_superseded()
+    if _get_root_name(writer) in _collect_upstream(context, own):
+        return False
+    # In audit mode, there is no record, and the next run may order the steps differently.
+    return recorded is None or recorded.is_superseded()
 
 
 def _could_filter_later(context: StepExecutionContext, response: StepResponse, key: dg.AssetKey) -> bool:

@@ -28,7 +28,7 @@ from comity.node.access_checks.list_losses import (
 )
 from comity.node.client.delivery_schemas import LIST_IMPORT_ORCHESTRATOR
 from comity.node.client.problems import RequestRefusedError
-from comity.node.client.stored_data_schemas import ListReport
+from comity.node.client.stored_data_schemas import ListReport, explain_pending_list
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import load_intent_state
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
@@ -223,11 +223,7 @@ def _find_record_error(core: CoalitionCore, version: Version) -> RequestRefusedE
 def _build_report_error(core: CoalitionCore, version: Version, state: str) -> RequestRefusedError:
     name = format_local_asset_name(core, version.body.asset)
     if state == "pending":
-        message = f"This run also writes the list {name}, but hadn't recorded it when this step began."
-        hint = (
-            f"If the step for {name} failed, fix it. Otherwise, add {name} to the filtered asset's `deps`, or in dbt"
-            " to the model's sources. Then start a new run, and include the export and the assets in between."
-        )
+        message, hint = explain_pending_list(name)
     else:
         message = f"The stored list {name} differs from its record, so the record may be out of date."
         hint = _advise_refresh(core, version)

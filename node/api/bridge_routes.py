@@ -238,6 +238,7 @@ async def _evaluate_in_audit_mode(at: RequestContext, step_request: StepRequest)
     """Record how a step in audit mode would have been decided, and let it run unchanged regardless of the outcome."""
     core = at.core
     filtered: list[str] = []
+    lists: list[str] = []
     try:
         with trio.move_on_after(AUDIT_MODE_PREPARE_TIMEOUT_S):
             await api_steps.prefetch_step_inputs(at.service, step_request)
@@ -253,7 +254,7 @@ async def _evaluate_in_audit_mode(at: RequestContext, step_request: StepRequest)
             )
         # The step's results already include the reason why no intent can be drafted.
         with contextlib.suppress(RequestRefusedError):
-            filtered = await at.service.call(
+            filtered, lists = await at.service.call(
                 predict_start, core, at.dependencies.home, step_request, defaults
             )
     except StoreError:
@@ -270,6 +271,7 @@ async def _evaluate_in_audit_mode(at: RequestContext, step_request: StepRequest)
         exports=exports,
         is_closed=is_closed,
         filtered_assets=filtered,
+        filter_lists=lists,
     )
 
 

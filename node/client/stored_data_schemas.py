@@ -195,3 +195,13 @@ INSPECTION_LABELS: Final[dict[InspectionStatus, str]] = {
 }
 """How each status is displayed, from best to worst. An asset has the worst status of its partitions."""
 FAILED_INSPECTIONS: Final[frozenset[InspectionStatus]] = frozenset({"unreadable", "changed", "violates"})
+
+
+def explain_pending_list(name: str) -> tuple[str, str]:
+    """Return the message and the hint for a list in the state `pending`."""
+    message = f"This run also writes the list {name}, but hadn't recorded it when this step began."
+    hint = (
+        f"If the step for {name} failed, fix it. Otherwise, add {name} to the filtered asset's `deps`, or in dbt"
+        " to the model's sources. Then start a new run, and include the export and the assets in between."
+    )
+    return message, hint

@@ -44,7 +44,9 @@ class RenamedTables:
 def list_unwritten_filtered_tables(core: CoalitionCore) -> list[str]:
     """Return the IDs of the internal tables that have their own entry with a list filter, but no version."""
     cores = core.coalitions.list_active_cores()
-    tables = sorted({table for each in cores for table in list_filtered_assets(each)})
+    # A table in audit mode gets no version, however often it is written.
+    filtered = {table for each in cores for table in list_filtered_assets(each)}
+    tables = sorted(table for table in filtered if not core.read_audit_mode().covers(table))
     return [
         table
         for table in tables

@@ -19,7 +19,7 @@ from comity.node.derived_state.applied_lists import AppliedList
 from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.derived_state.filter_lists import list_lists_in_use
 from comity.node.derived_state.renamed_tables import list_project_filtered_assets
-from comity.node.derived_state.step_lists import StepLists
+from comity.node.derived_state.step_lists import StepLists, list_possible_lists
 from comity.node.intents.deciding import explanations
 from comity.node.intents.drafting.coalition_drafts import split_audit_mode_request
 from comity.node.intents.drafting.credentials_and_tickets import StepDefaults, get_coalition_defaults
@@ -42,30 +42,30 @@ class _PredictedLists(StepLists):
         return None if self.has_untraced_inputs else super().find_lost_list(table)
 
     def find_misplaced_list(self, table: str) -> AppliedList | None:
-        found = None if self.has_untraced_inputs else super().find_misplaced_list(table)
-        return None if found and self._core.read_audit_mode().covers(found.renamed_from) else found
+        return None if self.has_untraced_inputs else super().find_misplaced_list(table)
 
 
 def predict_start(
     core: CoalitionCore, home: NodeDirectory, request: StepRequest, defaults: StepDefaults
-) -> list[str]:
+) -> tuple[list[str], list[str]]:
     """Add the refusal that a step would get at its start to its audit mode results.
 
     Returns:
-        The assets that the step must first look up in its project, as in `StepResponse.filtered_assets`.
+        What only the step can check in its project and run: the `filtered_assets` and `filter_lists` of `StepResponse`.
     """
     lists = list_lists_in_use(core)
     inputs = {resolve_asset_id(core, entry.asset) for entry in request.inputs}
     if not request.outputs or (not lists and all(map(core.read_audit_mode().covers, inputs))):
-        return []
+        return [], []
     permits, assumed = _predict_permits(core, add_filter_list_inputs(core, request), defaults)
     if not permits:
-        return []
+        return [], []
+    relied_on = list_possible_lists(permits)
 
     # Only Dagster and dbt can tell a renamed asset from a similar one.
     can_look_up = request.defined_assets is None and request.orchestrator in ("dagster", DBT_ORCHESTRATOR)
     if can_look_up and (filtered := list_project_filtered_assets(core, permits[0].intent.body)):
-        return filtered
+        return filtered, relied_on
 
     may_send = request.orchestrator != DBT_ORCHESTRATOR and not any(
         each.model_code for each in request.outputs
@@ -80,7 +80,7 @@ def predict_start(
         assets = sorted({output.asset for output in request.outputs})
         message = f"{exc.message} {exc.hint}"
         record_predicted_refusal(core, RefusalRequest(request.run, request.step, assets, message, [exc.code]))
-    return []
+    return [], relied_on
 
 
 def _predict_permits(

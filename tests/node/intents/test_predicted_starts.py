@@ -183,6 +183,16 @@ def test_dagster_predicts_a_rename_but_not_a_similar_asset(shop, tmp_path):
     assert shop.list_predicted() == {"plain": STALE}
 
 
+@pytest.mark.parametrize(("deps", "predicted"), [([], {"feed": STALE}), (["people"], {})])
+def test_dagster_predicts_a_missing_dependency_on_the_list(shop, deps, predicted):
+    shop.start()
+    shop.node.comity("audit-mode", "start", "feed", "people")
+    assets = [dg.asset(name="people")(lambda: ROWS[["id"]]), dg.asset(name="feed", deps=deps)(lambda: ROWS)]
+    governed = govern(dg.Definitions(assets), home=shop.node.home, code_root=CODE, purpose="study")
+    governed.resolve_implicit_global_asset_job_def().execute_in_process()
+    assert shop.list_predicted() == predicted
+
+
 def test_pii_in_a_query_is_predicted(shop, tmp_path):
     shop.start()
     shop.node.comity("audit-mode", "start", "plain")
