@@ -83,6 +83,7 @@ def require_trusted_lists(
             _require_no_failed_update(coalition, version)
             _require_not_renamed(coalition, home, version, is_defined=(defined or {}).get(asset))
             _require_right_id_column(coalition, home, version)
+            _require_no_notes(coalition, home, version)
             require_recent(coalition, home, version)
             require_no_loss(coalition, home, version)
 
@@ -274,6 +275,18 @@ def _require_right_id_column(core: CoalitionCore, home: NodeDirectory, version: 
             f"Record the list again with `--id-column {quote_for_shell(column)}`, or with {column} as its subject. If"
             f" {used} is the right column, remove {column} from the list."
         )
+        raise RequestRefusedError(STALE_LIST, message, 409, hint)
+
+
+def _require_no_notes(core: CoalitionCore, home: NodeDirectory, version: Version) -> None:
+    """Refuse an opt-out list in which an ID is followed by a note, because that entry would match nobody."""
+    header = read_index_header(home, version.body.subjects) if version.body.subjects else None
+    if header is not None and header.notes and version.body.asset in find_opt_out_lists(core):
+        message = (
+            f"Some IDs in the list {format_local_asset_name(core, version.body.asset)} seem to be followed by a note,"
+            " as in `1021;by phone`, so they would match nobody."
+        )
+        hint = f"Move the notes out of the column {header.column}. {_advise_refresh(core, version)}"
         raise RequestRefusedError(STALE_LIST, message, 409, hint)
 
 

@@ -175,7 +175,7 @@ class DirectWriteRequest:
     is_uploaded: bool = False
     """Whether that step uploads data, and doesn't only write a local file."""
     is_own_file: bool = False
-    """Whether Comity writes the asset to a file that its step chose. The node then looks only for a renamed export."""
+    """Whether the asset goes to a file or `save` function of its own. The node then looks only for a renamed export."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,7 +187,7 @@ class DirectWriteResponse:
     inputs: list[str] = field(default_factory=list[str])
     """The inputs that have personal columns."""
     renamed: dict[str, str] = field(default_factory=dict[str, str])
-    """The names of closed exports, each mapped to the asset or input that has the same columns and inputs,
+    """The names of closed exports, each mapped to the asset or input that has the same inputs and similar columns,
     or the same location.
     """
     asset: str = ""

@@ -51,6 +51,8 @@ class FilterListValues:
 
     This is also empty if the list was indexed by Comity 0.8.0 or earlier.
     """
+    has_numbers: bool = False
+    """Whether the list may have IDs that consist only of digits."""
 
 
 @dataclass(frozen=True, slots=True)

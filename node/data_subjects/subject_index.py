@@ -51,6 +51,8 @@ _NUMBER: Final = re.compile(
 _SPREADSHEET_TEXT: Final = re.compile(r"""^(?:'(.*?)'?|="(.*)")$""")
 """Matches the notations that make a spreadsheet treat a value as text: `'4711` and `="4711"`."""
 _UUID: Final = re.compile(r"(?:urn:)?(?:uuid:)?[{(]?([0-9a-f]{8}(?:-?[0-9a-f]{4}){4}[0-9a-f]{8})[})]?")
+_NOTE: Final = re.compile(r"[^\s;#|,0-9@]*[0-9@][^\s;#|,]*[\s;#|,]+[-(\s]{0,3}[^\W0-9]")
+"""Matches the start of a string that has an ID with a digit or `@`, then a separator, and then a word."""
 _UUID_DIGITS: Final = 32
 NORMALIZED_ENTRY_SUFFIX: Final = bytes(HASH_BYTES - LIST_HASH_BYTES)
 """The suffix that marks an index entry as the hash of a subject's normalized spelling instead of its canonical text."""
@@ -79,6 +81,10 @@ class IndexHeader(msgspec.Struct, frozen=True, omit_defaults=True):
     """The distinct lengths of the all-digit IDs and normalized spellings with a leading zero, in ascending order. It is
     `None` in an index from before 0.9.0.
     """
+    numbers: bool = False
+    """Whether an ID or a normalized spelling has only digits."""
+    notes: bool = False
+    """Whether some of the IDs, but at most half, seem to be followed by a note, as in `1021;by phone`."""
 
 
 def canonicalize_subject(value: object) -> str | None:
@@ -158,10 +164,26 @@ def build_subject_index(subjects: SubjectSet, salt: str, key: bytes, nonce: str 
     entries = [hash_subject(key, text) for text in subjects.texts]
     entries += (hash_subject(key, text)[:LIST_HASH_BYTES] + NORMALIZED_ENTRY_SUFFIX for text in normalized)
     widths = _list_padded_widths(chain(subjects.texts, normalized))
+    numbers = any(map(str.isdigit, chain(subjects.texts, normalized)))
+    notes = spellings and _has_notes(subjects.texts)
     header = IndexHeader(
-        subjects.column, salt, hash_subject(key, "").hex(), pseudonyms, spellings, nonce, widths
+        subjects.column,
+        salt,
+        hash_subject(key, "").hex(),
+        pseudonyms,
+        spellings,
+        nonce,
+        widths,
+        numbers,
+        notes,
     )
     return msgspec.json.encode(header) + b"\n" + b"".join(sorted(entries))
+
+
+def _has_notes(texts: Collection[str]) -> bool:
+    # If most IDs have this shape, it is their format.
+    noted = sum(1 for text in texts if not text.isalnum() and _NOTE.match(text))
+    return 0 < 2 * noted <= len(texts)
 
 
 def _list_padded_widths(texts: Iterable[str]) -> tuple[int, ...]:

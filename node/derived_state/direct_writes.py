@@ -10,7 +10,8 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import list_effective_heads
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
 from comity.node.derived_state.exports import get_column_allowlist, has_exact_entry, is_export
-from comity.node.derived_state.filter_lists import is_filter_list, list_filter_id_columns
+from comity.node.derived_state.filter_lists import is_filter_list, list_filter_id_columns, list_lists_in_use
+from comity.node.derived_state.renamed_tables import are_similar_columns
 from comity.node.derived_state.returned_columns import find_returned_columns, load_all_returned_columns
 from comity.node.derived_state.unclassified_assets import (
     find_personal_columns,
@@ -135,18 +136,18 @@ def _describe_stored_table(core: CoalitionCore, asset: str, environment: str) ->
 
 
 def _find_renamed_exports(core: CoalitionCore, tables: list[ReturnedColumns]) -> dict[str, str]:
-    """Pair each table that has no entry with the only closed export that had the same columns and inputs, if any."""
+    """Pair each table that has no entry with the closed exports that had the same inputs and similar columns."""
     earlier = [reported for _, reported in load_all_returned_columns(core).values()]
+    # A list among the inputs only orders the steps.
+    lists = list_lists_in_use(core)
     renamed: dict[str, str] = {}
     for table in tables:
-        matches = [
-            old.asset
-            for old in earlier
-            if (set(old.columns), set(old.inputs)) == (set(table.columns), set(table.inputs))
-            and has_exact_entry(core, old.asset)
-            and get_column_allowlist(core, old.asset)
-        ]
+        inputs = set(table.inputs) - lists
         # Without inputs, the table may just as well be the raw data that the export was derived from.
-        if len(matches) == 1 and table.columns and table.inputs and is_internal_by_default(core, table.asset):
-            renamed[format_local_asset_name(core, matches[0])] = format_local_asset_name(core, table.asset)
+        if not inputs or not is_internal_by_default(core, table.asset):
+            continue
+        for old in earlier:
+            is_similar = set(old.inputs) - lists == inputs and are_similar_columns(old.columns, table.columns)
+            if is_similar and has_exact_entry(core, old.asset) and get_column_allowlist(core, old.asset):
+                renamed[format_local_asset_name(core, old.asset)] = format_local_asset_name(core, table.asset)
     return renamed

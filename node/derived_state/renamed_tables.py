@@ -96,7 +96,11 @@ def list_earlier_export_names(
             if asset in defined and _is_from_project(each, old, defined):
                 is_suspect = _is_newer(each, export, old)
             else:
-                is_suspect = is_undeclared and is_export(each, asset) and _has_similar_columns(old, columns)
+                is_suspect = (
+                    is_undeclared
+                    and is_export(each, asset)
+                    and are_similar_columns(old.body.content.columns, columns)
+                )
             if is_suspect:
                 names.append(asset)
     return names
@@ -145,13 +149,13 @@ def _find_first_version(core: CoalitionCore, table: str) -> Version | None:
     return None
 
 
-def _has_similar_columns(version: Version, columns: Collection[str]) -> bool:
-    own = set(version.body.content.columns)
-    return 2 * len(own.intersection(columns)) > len(own.union(columns))
+def are_similar_columns(old: Collection[str], new: Collection[str]) -> bool:
+    """Check whether two tables share most of their columns."""
+    return 2 * len(set(old).intersection(new)) > len(set(old).union(new))
 
 
 def _is_replaced_by(core: CoalitionCore, old: Version, new: Version) -> bool:
-    if not _has_similar_columns(old, new.body.content.columns):
+    if not are_similar_columns(old.body.content.columns, new.body.content.columns):
         return False
     if core.store.get_row_number(old.id) >= core.store.get_row_number(new.id):
         return False

@@ -276,4 +276,11 @@ def load_filter_list_values(
             " differently"
         )
     widths = ASSUMED_PADDED_WIDTHS if header.padded_widths is None else header.padded_widths
-    return FilterListValues(key, hashes, header.pseudonyms, spellings, padded_widths=list(widths))
+    return FilterListValues(
+        key,
+        hashes,
+        header.pseudonyms,
+        spellings,
+        padded_widths=list(widths),
+        has_numbers=header.numbers or header.padded_widths is None,
+    )

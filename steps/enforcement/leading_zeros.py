@@ -1,4 +1,4 @@
-"""Finds IDs that are on a filter list only with a different number of leading zeros.
+"""Finds IDs that are on a filter list only with a different number of leading zeros, or without their prefix.
 
 Filter lists treat `020` and `20` as different IDs, but spreadsheets and `pandas.read_csv` remove leading zeros, from a
 list or from a table. Such an ID is refused even if the column also contains the listed form, because the union of a
@@ -61,6 +61,29 @@ def flag_listed_with_other_zeros(
         texts = variants.filter(is_new).cast("large_binary").to_numpy(zero_copy_only=False).tolist()
         found[positions[is_new.to_numpy(zero_copy_only=False)]] |= is_listed(texts)
     return found
+
+
+def flag_listed_without_prefix(ids: Any, is_listed: Callable[[list[bytes]], Any]) -> Any:
+    """Return a NumPy mask of the strings in `ids`, such as `M-1004`, whose number is listed without their prefix.
+
+    If some of the IDs are plain numbers, a prefix is taken to mark a different kind of ID, and nothing is flagged.
+    """
+    found = np.zeros(len(ids), bool)
+    if pc.any(pc.ascii_is_decimal(ids)).as_py():
+        return found
+    positions = pc.indices_nonzero(pc.match_substring_regex(ids, "^[^0-9]+[0-9]+$")).to_numpy()
+    numbers = pc.replace_substring_regex(ids.take(positions), "^[^0-9]+", "")
+    for variants in (numbers, pc.ascii_ltrim(numbers, "0")):
+        found[positions] |= is_listed(variants.cast("large_binary").to_numpy(zero_copy_only=False).tolist())
+    return found
+
+
+def build_prefix_error(obligation: ColumnObligation) -> UnwritableError:
+    return build_invalid_column_error(
+        obligation,
+        f"its IDs have a prefix, but the list {obligation.value} has some of them as plain numbers, so those people"
+        " would not be removed. Use the same format in the list and in the table.",
+    )
 
 
 def build_mismatch_error(obligation: ColumnObligation, count: int | None) -> UnwritableError:

@@ -576,7 +576,9 @@ class _WrittenOutput(StagedOutput):
         planned = output.planned
         self._output = output
         slot = AssetPartition.from_name(planned.asset, planned.partition)
-        super().__init__(lifecycle, output.store, {slot: planned.to_written_file(output.work_path)})
+        permitted = lifecycle.require_permitted_output(planned.asset, planned.partition)
+        store = output.store.with_retention_for(lifecycle.response, permitted)
+        super().__init__(lifecycle, store, {slot: planned.to_written_file(output.work_path)})
 
     def prepare(self, version: NewVersion, table: object) -> NewVersion:
         problem = super().prepare(version, table).prepared.permit_violation

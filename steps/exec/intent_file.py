@@ -96,7 +96,8 @@ class PlannedOutput(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         media_type: The media type, such as `application/pdf`. Required if `format` is `file`.
         columns: The output's columns. Any other columns are dropped. Defaults to the policy's column list, if there is
             one.
-        versions: The number of previous versions to retain. They are stored in `.versions/` next to the file.
+        versions: The number of previous versions to retain. They are stored in `.versions/` next to the file. An
+            export that relies on a filter list retains none.
         external_effect: Whether the command has a side effect that can't be undone, such as sending a message. If true,
             the command runs only in the `staged` execution mode.
         beyond_permit: What to do if the table contains more than its permit allows. `restrict` removes the excess data.

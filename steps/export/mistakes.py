@@ -2,22 +2,25 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Collection
 from contextlib import suppress
-from dataclasses import dataclass
-from itertools import product
+from dataclasses import dataclass, replace
+from itertools import chain, product
 from typing import Any, Final
 
 from comity.node.client import PermittedOutput
+from comity.node.client.step_schemas import ColumnAnnotationSpec
 from comity.protocol.decision_inputs.column_classes import filter_listed_columns
 from comity.protocol.decision_inputs.setting_names import get_setting_name
 from comity.protocol.decision_inputs.value_obligations import ROW_FILTERS
 from comity.protocol.serialization.name_escaping import AssetName, unescape_asset_names
 from comity.steps.enforcement.column_names import find_matching_columns, find_replaced_columns
-from comity.steps.enforcement.export_checks import format_column_names
+from comity.steps.enforcement.export_checks import build_personal_data_error, format_column_names
 from comity.steps.enforcement.nested_fields import require_no_unrestrictable_columns
 from comity.steps.enforcement.obligations import parse_column_obligations
 from comity.steps.enforcement.restriction import iter_nested_columns
+from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.tables.arrow import Table, pa, pc
 from comity.steps.tables.formats import build_unwritable_error
 from comity.steps.tables.pandas_types import decode_dictionary
@@ -70,6 +73,44 @@ def require_no_duplicate_of_replaced(sample: Table, permitted: PermittedOutput) 
                 f" {name!r} from `keep`, or list it under `plain` if it may be sent."
             )
             raise build_unwritable_error("column_copied", text, column=name, source=source)
+
+
+def require_no_duplicate_of_personal(
+    sample: Table, permitted: PermittedOutput, lifecycle: StepLifecycle
+) -> None:
+    """Refuse a column that would be sent unchanged, although it equals a withheld personal one in every sampled row."""
+    allowed = permitted.filter_allowed_columns(sample.column_names)
+    unchanged = sorted(set(allowed) - find_replaced_columns(allowed, permitted))
+    withheld = defaultdict[object, list[str]](list)
+    for name in sorted(set(sample.column_names).difference(allowed)):
+        withheld[_read_first_texts(sample.column(name))].append(name)
+    notes: list[ColumnAnnotationSpec] = []
+    for name in unchanged:
+        column = sample.column(name)
+        similar = withheld[_read_first_texts(column)]
+        if sources := [source for source in similar if _has_same_values(sample.column(source), column)]:
+            notes.append(ColumnAnnotationSpec(name, sources=sources))
+    if not notes:
+        return
+
+    # Only the node knows the classes, so ask what it would decide if the copies had been declared.
+    outputs = [replace(spec, column_notes=[*spec.column_notes, *notes]) for spec in lifecycle.request.outputs]
+    response = lifecycle.client.explain(replace(lifecycle.request, outputs=outputs, route=None))
+    for predicted in chain(response.outputs, *response.lifted):
+        personal = predicted.export.personal if predicted.export else {}
+        reasons = {
+            note.name: f"has the same values as {format_column_names(note.sources)}"
+            for note in notes
+            if filter_listed_columns([note.name], personal)
+        }
+        if reasons:
+            raise build_personal_data_error(reasons, permitted)
+
+
+def _read_first_texts(column: Any) -> tuple[str | None, ...] | None:
+    with suppress(pa.ArrowException):
+        return tuple(column[:10].cast(pa.large_string()).to_pylist())
+    return None
 
 
 def _has_same_values(one: Any, other: Any) -> bool:

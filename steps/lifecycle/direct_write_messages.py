@@ -98,14 +98,26 @@ def explain_replaced_export(location: str, found: DirectWriteResponse) -> CodedR
 
 
 def explain_new_file(found: DirectWriteResponse) -> CodedReason:
-    old, new = min(found.renamed.items())
+    new = min(found.renamed.values())
     message = (
-        f"{new} would be written to a file, and has the same columns and inputs as the export {old}. The step was"
-        f" stopped, because {new} has no policy entry of its own, so no allowlist protects its data."
-        f" {_format_rename_advice(old, new)} Only if the file stays in your organization, add an entry with"
-        f' `{_format_pattern(new)}` and the class "internal" instead.'
+        f"{new} would be written to a location that its step chose. The step was stopped, because {new} has no policy"
+        f" entry of its own, so no allowlist protects its data. {_describe_rename(found)} Only if the data stays in"
+        f' your organization, add an entry with `{_format_pattern(new)}` and the class "internal" instead.'
     )
     return CodedReason("export_unplaced", {"asset": found.asset}, message=message)
+
+
+def _describe_rename(found: DirectWriteResponse) -> str:
+    new = min(found.renamed.values())
+    earlier = sorted(old for old in found.renamed if found.renamed[old] == new)
+    text = f"{new} has the same inputs as {format_truncated_list(earlier)}, and mostly the same columns."
+    if len(earlier) == 1:
+        return f"{text} {_format_rename_advice(earlier[0], new)}"
+    # Their entries may differ, so guessing could drop a filter.
+    return (
+        f"{text} If you renamed one of those exports, duplicate its policy entry, and set `{_format_pattern(new)}` in"
+        f" the copy. Then run `comity policy publish`, and materialize {new} again."
+    )
 
 
 def _format_rename_advice(old: str, new: str) -> str:
@@ -117,11 +129,10 @@ def _format_rename_advice(old: str, new: str) -> str:
 
 def _format_entry_advice(name: str, found: DirectWriteResponse) -> str:
     if found.renamed:
-        old, new = min(found.renamed.items())
-        return (
-            f"{new} has the same columns and inputs as the export {old}. {_format_rename_advice(old, new)}"
-            f" Otherwise, run `{REVIEW_COMMAND}` to classify {name}."
+        also = (
+            "" if name in found.renamed.values() else f" If you renamed {name} too, copy its entry as well."
         )
+        return f"{_describe_rename(found)}{also} Otherwise, run `{REVIEW_COMMAND}` to classify {name}."
     return (
         "If you renamed an export, copy its entry under the new name. Otherwise, add this entry above the"
         f" wildcard entries, and run `comity policy publish`:\n\n[[assets]]\n{_format_pattern(name)}\n"

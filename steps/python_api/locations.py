@@ -27,6 +27,7 @@ from comity.steps.node_access.node_location import NodeLocation
 from comity.steps.python_api.assets import Asset
 from comity.steps.python_api.location_base import AssetLocation
 from comity.steps.storage.declared_columns import DeclaredColumns
+from comity.steps.storage.files.named_file import NamedFileStore
 from comity.steps.storage.files.store import Files
 from comity.steps.storage.input_asset import InputAsset
 from comity.steps.storage.interfaces import StoredVersion
@@ -73,7 +74,11 @@ class StoreLocation(AssetLocation):
             self._ungoverned = self._store.prepare_ungoverned(table_copy)
             return
         declared = DeclaredColumns(subject=self.asset.subject)
-        self._output = StagedOutput(lifecycle, self._store, {self.asset.slot: table}, lambda _: declared)
+        store = self._store
+        if isinstance(store, NamedFileStore):
+            permitted = lifecycle.require_permitted_output(self.name, self.asset.partition)
+            store = store.with_retention_for(lifecycle.response, permitted)
+        self._output = StagedOutput(lifecycle, store, {self.asset.slot: table}, lambda _: declared)
         self._output.prepare_result()
 
     def verify(self, lifecycle: StepLifecycle) -> NewVersion | None:

@@ -362,7 +362,7 @@ class Step:
             return location.store.resolve_written_tables(table) if location.store else table
 
         self._lifecycle.exports.check_written_result(self._lifecycle.response, location.name, lambda: table)
-        if location.asset.file:
+        if location.asset.file or location.asset.save:
             self._lifecycle.exports.check_new_file(self._lifecycle.response, location.name, describe_table)
         with _translate_errors(WriteRefused, f"{asset} was not written", self._lifecycle):
             location.discard_output()

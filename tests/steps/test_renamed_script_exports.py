@@ -344,3 +344,31 @@ def test_renamed_export_does_not_send_a_withheld_column_that_is_not_personal(pro
     copy_entry(project, refuse(send, project, "renamed"))
     derive(project, "renamed")
     assert list(send(project, "renamed")) == ["ward"]
+
+
+def test_renamed_output_is_found_among_several_exports_and_with_a_new_column(project):
+    project.add_entry('[[assets]]\npattern = "*/other_feed"\ndata_class = "outgoing"\nkeep = ["ward"]\n')
+    write(project, "people")
+    derive_file(project, "feed")
+    derive_file(project, "other_feed")
+    write(project, "people", PEOPLE.assign(fee=5))
+    message = refuse(derive_file, project, "renamed")
+    assert not (project.folder / "renamed.csv").exists()
+    pattern = re.search("and set `(.*?)`", message)[1]
+    project.add_entry(f'[[assets]]\n{pattern}\ndata_class = "outgoing"\nkeep = ["ward"]\n')
+    assert derive_file(project, "renamed") == ["ward"]
+
+
+def test_renamed_output_is_not_passed_to_its_save_function(project):
+    saved = []
+
+    def save_as(name):
+        output = comity.Asset(name, save=saved.append, load=lambda: saved[-1], write_mode="overwrite")
+        with project.open_step(inputs=["people"], outputs=[output]) as step:
+            step.write(name, step.read("people"))
+
+    write(project, "people")
+    save_as("feed")
+    copy_entry(project, refuse(save_as, "renamed"))
+    save_as("renamed")
+    assert [list(table) for table in saved] == [["ward"], ["ward"]]

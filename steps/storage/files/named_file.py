@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import ClassVar, Self
 
-from comity.node.client import PermittedOutput
+from comity.node.client import PermittedOutput, StepResponse
 from comity.node.client.step_schemas import DatasetLocation
 from comity.steps.enforcement.obligations import requires_table
 from comity.steps.storage.dataset_names import build_file_dataset_name
@@ -101,6 +101,13 @@ class NamedFileStore(Files):
     @property
     def file(self) -> Path:
         return Path(self.base, self.name)
+
+    def with_retention_for(self, response: StepResponse, permitted: PermittedOutput) -> Self:
+        """Return the store that writes an output. It retains no earlier versions of an export that a list filters.
+
+        Their directory may be sent as a whole, and they contain people who have opted out since.
+        """
+        return replace(self, versions=0) if permitted.export is not None and response.filter_lists else self
 
     def get_file_for_mode(self, way: str) -> Path:
         """Return the file's path for a preview or execution mode.

@@ -764,3 +764,35 @@ def test_rename_and_join_are_refused_in_other_settings(shop, setting):
     write("table", "raw")
     write("plain", "table")
     assert shop.upload("plain") == [2]
+
+
+@pytest.mark.parametrize("entry", ["2;web", "2 # by phone", "2, called", "2 (letter)"])
+def test_list_with_a_note_after_an_id_stops_its_exports(shop, entry):
+    shop.start(listed=("1", entry))
+    assert list_codes(shop.write, "feed") == STALE
+    shop.write_list("1", "2", "A#12", "1,021", "Mary Jo")
+    assert shop.write("feed") == [3, 4]
+
+
+def test_table_whose_ids_gained_a_prefix_is_refused(shop):
+    def export():
+        with open_step(shop.node, outputs=["feed"]) as step:
+            step.write("feed", pd.DataFrame({"id": ["M-1", "M-2"], "plan": "a"}))
+
+    shop.start()
+    assert list_codes(export) == ["obligation_column_invalid"]
+    shop.write_list("1", "M-1")
+    export()
+    assert list(pd.read_parquet(shop.folder / "feed.parquet")["id"]) == ["M-2"]
+
+
+def test_directory_of_a_filtered_file_has_nobody_who_opted_out(shop, tmp_path):
+    def export():
+        with open_step(shop.node, outputs=[comity.Asset("feed", file=tmp_path / "out/feed.csv")]) as step:
+            step.write("feed", pd.DataFrame({"id": ["ann", "zorb"], "plan": "a"}))
+        return [path for path in tmp_path.glob("out/**/*") if path.is_file() and b"zorb" in path.read_bytes()]
+
+    shop.start(listed=("bob",))
+    assert export()
+    shop.write_list("bob", "zorb")
+    assert not export()

@@ -32,7 +32,10 @@ MISMATCH = "at least 1 of the column's IDs only with a different number of leadi
 def build_permit(listed, code="without_listed"):
     hashes = b"".join(hash_subject(b"k", text)[:LIST_HASH_BYTES] for text in listed)
     widths = sorted({len(text) for text in listed if text.startswith("0") and text.isdigit()} - {1})
-    values = PermitValues(lists={"them": FilterListValues(b"k", hashes, padded_widths=widths)})
+    has_numbers = any(map(str.isdigit, listed))
+    values = PermitValues(
+        lists={"them": FilterListValues(b"k", hashes, padded_widths=widths, has_numbers=has_numbers)}
+    )
     return build_permitted_output(
         "north/t", [], [CodedReason(code, {"column": "id", "list": "them"})], values
     )
@@ -149,3 +152,17 @@ def test_engine_refuses_the_query(warehouse):
 @pytest.mark.parametrize(("code", "kept"), [("without_listed", ["30"]), ("only_listed", ["020"])])
 def test_agent_result_loses_the_rows_instead(code, kept):
     assert list_kept_ids(["020", "20", "30"], mark_as_agent_result(build_permit(["020"], code))) == kept
+
+
+@pytest.mark.parametrize("ids", [["M-1004", "M-1005"], ["c001004", None]])
+def test_id_listed_without_its_prefix_is_refused(ids):
+    permitted = build_permit(["1004"])
+    with pytest.raises(UnwritableError) as caught:
+        list_kept_ids(ids, permitted)
+    assert caught.value.cause.code == "obligation_column_invalid"
+    assert list_kept_ids(["M-1004", "M-1005"], mark_as_agent_result(permitted)) == ["M-1005"]
+
+
+def test_prefix_that_marks_another_kind_of_id_is_accepted():
+    assert list_kept_ids(["17", "18", "G-17"], build_permit(["17"])) == ["18", "G-17"]
+    assert list_kept_ids(["G-17", "G-18"], build_permit(["g-17", "17"])) == ["G-18"]

@@ -96,3 +96,14 @@ def test_source_cannot_borrow_the_filter_of_an_unhashed_asset(shop):
     assert shop.list_refusal_codes("--source-asset", "customers", source="raw.csv") == ["content_changed"]
     shop.export("--table", "customers", source="crm.duckdb")
     assert read_sent_rows() == {"id": ["a"], "region": ["north"]}
+
+
+def test_copy_of_a_withheld_column_is_refused_only_if_that_is_personal(shop):
+    shop.start(more='[column_classes]\npersonal = ["birth_date"]\n')
+    days = ["1970-01-01", "1980-01-01", "1990-01-01"]
+    table = pd.DataFrame({"id": ["a", "b", "c"], "key": ["a", "b", "c"], "birth_date": days, "region": days})
+    table.to_csv("customers.csv", index=False)
+    assert shop.list_refusal_codes() == ["personal_kept"]
+    table.assign(region="north").to_csv("customers.csv", index=False)
+    shop.export()
+    assert read_sent_rows() == {"id": ["a", "b", "c"], "region": ["north"] * 3}
