@@ -72,6 +72,10 @@ class Edition(enum.IntEnum):
     classes that those columns inherit. A table definition can list thresholds that pooled queries compare a measure
     against.
     """
+    SEVENTH = 7
+    """Only an owner decides about its data. A waiver of consent keeps column classes, and voters refuse a copy of a
+    masked column that can't be masked.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +113,7 @@ EDITION_LIMITS: Final = {
     Edition.FOURTH: _EXTENDED_LIMITS,
     Edition.FIFTH: _EXTENDED_LIMITS,
     Edition.SIXTH: _EXTENDED_LIMITS,
+    Edition.SEVENTH: _EXTENDED_LIMITS,
 }
 UPGRADE_NOTES: Final = {
     Edition.FIFTH: (

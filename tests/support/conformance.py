@@ -6,6 +6,9 @@ this module.
 
 from __future__ import annotations
 
+from importlib import import_module
+from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 import msgspec
@@ -148,6 +151,12 @@ forbid(principal, action == Action::"materialize", resource is Asset) when { res
 _REGION = ("east.example", "west.example", "far.example")
 
 
+def _import_topics(edition: Edition) -> list[ModuleType]:
+    """Import the `edition7_*.py` modules, which each define `add_vectors` and optionally `extend_policy`."""
+    paths = sorted(Path(__file__).parent.glob("edition7_*.py")) if edition >= Edition.SEVENTH else []
+    return [import_module(path.stem) for path in paths]
+
+
 class _VectorBuilder:
     """The state shared by the vector scenarios: the test coalition, reusable record IDs, and the votes cast."""
 
@@ -176,6 +185,9 @@ class _VectorBuilder:
                 column_classes=(ColumnClass("*email", "personal"),),
                 critical=("closed", "column_classes", "recognises"),
             )
+        for topic in _import_topics(edition):
+            if hasattr(topic, "extend_policy"):
+                policy = topic.extend_policy(policy)
         self.memory_coalition = MemoryCoalition(
             policy=policy, edition=edition, publishers=(BOARD,) * (edition >= Edition.THIRD)
         )
@@ -235,6 +247,7 @@ def build_conformance_bundle(edition: Edition) -> Bundle:
         *((_add_code_review_vectors, _add_voucher_vectors) if edition >= Edition.FOURTH else ()),
         *((_add_salted_digest_vector,) if edition >= Edition.FIFTH else ()),
         *((_add_export_vectors,) if edition >= Edition.SIXTH else ()),
+        *(topic.add_vectors for topic in _import_topics(edition)),
         _add_superseded_epoch_vector,
     )
     for part in parts:

@@ -125,40 +125,31 @@ class NewCoalitionSpec:
         print_warnings(guesses if at.as_json else [], strict=False)
 
     def adapt_to_invitees(self, at: SigningOptions, editions: Mapping[str, int]) -> NewCoalitionSpec:
-        """Return a version of the new coalition's rules that every invitee's node can evaluate.
+        """Return the same rules under the newest edition that every founder supports, and print the export mode.
 
-        The method also prints whether exports are closed under those rules. `editions` maps each invitee to the newest
-        version of the policy engine that the invitee's node supports.
+        `editions` maps each invitee to the newest edition (version) of the evaluation rules that its node supports.
 
         Raises:
-            `ConfigError`: if an invitee can't evaluate the rules.
+            `ConfigError`: if an invitee doesn't support closed exports, or can't evaluate the rules.
         """
         edition = Edition(min(NEWEST_EDITION, *editions.values()))
-        chosen = self
+        outdated = ", ".join(member for member, newest in editions.items() if newest == edition)
+        refusal = f"The coalition was not created, because the older version of Comity used by {outdated}"
+        remedy = "Ask them to upgrade, and then invite them again."
+        if edition < Edition.SIXTH:
+            raise ConfigError(f"{refusal} does not support closed exports. {remedy}")
         if edition < NEWEST_EDITION:
-            outdated_members = ", ".join(
-                member for member, newest in editions.items() if newest < NEWEST_EDITION
-            )
-            chosen = replace(self, edition=edition)
             try:
-                require_supported_policies(chosen.policies, [compute_engine_id(edition)])
+                require_supported_policies(self.policies, [compute_engine_id(edition)])
             except ConfigError as exc:
-                raise ConfigError(
-                    f"The coalition was not created, because the older version of Comity used by {outdated_members}"
-                    " does not support closed exports. Ask them to upgrade, and then invite them again."
-                    " Alternatively, use --open, or a policy that has no `closed` or `keep` settings and no"
-                    " lists directly under [column_classes]."
-                ) from exc
-            upgrade_hint = "After they upgrade, run `comity coalition upgrade`."
-            print_warnings(
-                [
-                    (
-                        f"The older version of Comity used by {outdated_members} does not support closed"
-                        f" exports. {upgrade_hint}"
-                    )
-                ],
-                strict=False,
+                raise ConfigError(f"{refusal} does not support a setting in the policy. {remedy}") from exc
+            warning = (
+                f"The coalition will use edition {edition} of the evaluation rules, because of the older version"
+                f" of Comity used by {outdated}. `comity doctor` lists the protections that this edition lacks."
+                " After they upgrade, run `comity coalition upgrade`."
             )
+            print_warnings([warning], strict=False)
+        chosen = replace(self, edition=edition)
         chosen._print_export_mode(at)  # noqa: SLF001  a copy of self
         return chosen
 

@@ -212,7 +212,8 @@ def build_introduction(
     code: InvitationCode, home: NodeDirectory, signer: NodeDirectory | None = None
 ) -> InviteeRequest:
     key = create_signing_context(signer or home).load_organization_identity(None, None).signer
-    return InviteeRequest(SignedCard.from_card(read_node_card(home), key, build_proof_context(code)))
+    card = SignedCard.from_card(read_node_card(home), key, build_proof_context(code))
+    return InviteeRequest(card, edition=NEWEST_EDITION)
 
 
 STUDY = ("invite", "--name", "study", "--asset", "partner_export")
@@ -416,9 +417,7 @@ def test_invitation_uses_closed_exports_unless_open_is_requested(
     def get_offered_policy(edition: int, *options: str, terminal: bool = False) -> tuple[Any, ...]:
         inviter = organizations.run(clinic, "coalition", *STUDY, *key_options, *options, terminal=terminal)
         code = parse_invitation_code(inviter.code())
-        request: dict[str, Any] = {"newcomer": build_introduction(code, institute).newcomer}
-        # Release 0.4.0 states no edition.
-        request |= {"edition": edition} if edition > Edition.FIFTH else {}
+        request = {"newcomer": build_introduction(code, institute).newcomer, "edition": edition}
         offer = send_request(code, msgspec.msgpack.encode(request), "offered").offer
         assert offer is not None
         file = parse_coalition_file(offer.file)
@@ -431,10 +430,11 @@ def test_invitation_uses_closed_exports_unless_open_is_requested(
     assert get_offered_policy(NEWEST_EDITION) == ("outgoing", "closed")
     assert get_offered_policy(NEWEST_EDITION, "--open", terminal=True) == ("open",)
     assert get_offered_policy(NEWEST_EDITION + 1, "--closed") == ("outgoing", "closed")
-    assert get_offered_policy(Edition.FIFTH, "--open") == ("open",)
-    inviter = organizations.run(clinic, "coalition", *STUDY, *key_options)
+    assert get_offered_policy(Edition.SIXTH) == ("outgoing", "closed")
+    inviter = organizations.run(clinic, "coalition", *STUDY, *key_options, "--open")
     code = parse_invitation_code(inviter.code())
-    send_request(code, build_introduction(code, institute))
+    # Release 0.4.0 states no edition.
+    send_request(code, msgspec.msgpack.encode({"newcomer": build_introduction(code, institute).newcomer}))
     assert "institute.example does not support closed exports" in inviter.end(2)
     assert "--asset" in organizations.run(clinic, "coalition", "invite", "--closed").end(2)
 
