@@ -38,6 +38,8 @@ class CredentialChain:
     """A validated chain of credentials, from the subject's own credential up to the root."""
 
     links: tuple[VerifiedRecord[Credential], ...]
+    certified: tuple[str, ...] = ()
+    """The additional classes that other members have certified. Only a requester's chain has any."""
 
     @property
     def subject_credential(self) -> Credential:
@@ -62,7 +64,7 @@ class CredentialChain:
 
     @property
     def classes(self) -> tuple[str, ...]:
-        return self.subject_credential.classes
+        return (*self.subject_credential.classes, *self.certified)
 
     @property
     def ids(self) -> frozenset[bytes]:

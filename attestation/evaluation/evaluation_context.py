@@ -198,6 +198,7 @@ class EvaluationContext:
             vote.
         expected_voucher_entries: identifiers of the inputs from other coalitions that a dry run assumes will get a
             voucher. Always empty for a real vote.
+        uses_newest_weights: whether to compute weights as the newest edition does. Always false for a real vote.
     """
 
     governance: Governance
@@ -209,6 +210,7 @@ class EvaluationContext:
     links: Mapping[bytes, AnyRecord] = field(default_factory=dict[bytes, AnyRecord])
     assumed_needs: AssumedNeeds = AssumedNeeds()
     expected_voucher_entries: frozenset[bytes] = frozenset()
+    uses_newest_weights: bool = False
 
     def build_reporting_rights(self) -> ReportingRights:
         governance = self.governance

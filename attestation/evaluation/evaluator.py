@@ -36,6 +36,7 @@ from comity.attestation.authority.findings import (
 )
 from comity.attestation.evaluation.adverse import NO_ADVERSE_EFFECTS, AdverseEffects, evaluate_adverse_records
 from comity.attestation.evaluation.approvals import evaluate_approvals
+from comity.attestation.evaluation.certifications import add_certified_classes, get_certified_class
 from comity.attestation.evaluation.crossing import (
     ValidVouchers,
     build_crossing_sources,
@@ -80,7 +81,11 @@ from comity.attestation.evaluation.reviews import (
     select_code_statements,
 )
 from comity.attestation.evaluation.tally import has_too_many_restrictions
-from comity.attestation.evaluation.weighting import WeightContribution, compute_intent_weight
+from comity.attestation.evaluation.weighting import (
+    CONTINUITY_AGE_S,
+    WeightContribution,
+    compute_intent_weight,
+)
 from comity.attestation.policy.engine import CodeFacts
 from comity.attestation.policy.obligation_columns import extend_to_copied_columns
 from comity.protocol.bodies.execution import (
@@ -357,7 +362,7 @@ def _check_requester(
         )
         valid_chain = None
     else:
-        valid_chain = chain
+        valid_chain = _apply_certifications(context, chain, dependency_records, findings)
         if chain.subject != intent.body.requester or chain.links[0].member != intent.member:
             findings.add(refuse("requester_wrong", wanted=intent.body.requester, subject=chain.subject))
         if not ticketed:
@@ -366,6 +371,26 @@ def _check_requester(
                 findings.add(ticket)
             ticketed = isinstance(ticket, VerifiedRecord)
     return valid_chain, ticketed
+
+
+def _apply_certifications(
+    context: EvaluationContext,
+    chain: CredentialChain,
+    dependency_records: Mapping[bytes, AnyRecord],
+    findings: FindingCollector,
+) -> CredentialChain:
+    """Return the requester's chain with its certified classes, and refuse if a revocation has removed one of them.
+
+    The output's state is derived from the vote request alone, so it would still list the revoked class.
+    """
+    t = context.vote_request.body.t
+    claimed = add_certified_classes(chain, context.dependency_records.values(), context.governance, t)
+    current = add_certified_classes(chain, dependency_records.values(), context.governance, t)
+    lost = set(claimed.certified).difference(current.certified)
+    revoked = [i for i, record in context.dependency_records.items() if get_certified_class(record) in lost]
+    if revoked:
+        findings.add(refuse("credential_revoked", id=shorten_record_id(min(revoked))))
+    return current
 
 
 def _group_statements_by_digest(
@@ -474,7 +499,7 @@ def _evaluate_group(
     findings.extend(_check_trust_downgrades(facts, group, read_sources, transitions))
     owners = compute_output_owners(intent.member, sources, transitions)
     findings.extend(_check_state_limits(owners, sources))
-    weight, supports = _compute_weight(facts, inputs)
+    weight, supports = _compute_weight(facts, inputs, sources)
     code, code_statements = _build_code_facts(facts, group, sources)
     request = PartitionGroupFacts(
         context=context,
@@ -806,19 +831,9 @@ def _check_unbound_content(
 
 
 def _compute_weight(
-    facts: _RequestFacts, inputs: list[VerifiedInput]
+    facts: _RequestFacts, inputs: list[VerifiedInput], sources: Iterable[SourceVersion]
 ) -> tuple[int, tuple[WeightContribution, ...]]:
-    """Return an intent's weight, a score of how well it is supported, and the contributions to that score.
-
-    Each of the following contributes:
-
-    - The requester's authority class with the highest weight in the taxonomy.
-    - The requester's earlier credential, if the current credential is its successor.
-    - The step's tier.
-    - Each other member that reported a passed check on the intent or on an input.
-
-    Contributions a, b, ... are fractions, stored in parts per million, and combine as 1 - (1-a)(1-b)...
-    """
+    """Return an intent's weight, a score of how well it is supported, and the contributions to that score."""
     if facts.chain is None:
         return 0, ()
     subjects = frozenset({facts.context.intent.id, *(source.actuation.id for source in inputs)})
@@ -832,6 +847,8 @@ def _compute_weight(
     # A policy that sets no weight is ignored. The lowest configured weight applies.
     weights = (bundle.policy.observation_weight for bundle in context.governance.policies)
     configured_weights = [weight for weight in weights if weight]
+    is_strict = context.governance.edition >= Edition.SEVENTH or context.uses_newest_weights
+    owners = {owner for source in sources for owner in source.state.owners}
     return compute_intent_weight(
         facts.chain,
         context.governance.taxonomy,
@@ -840,6 +857,8 @@ def _compute_weight(
         by_other_members,
         subjects,
         min(configured_weights, default=0),
+        continued_since=context.vote_request.body.t - CONTINUITY_AGE_S if is_strict else None,
+        ignores_own_claims=is_strict and bool(owners - {context.intent.member}),
     )
 
 

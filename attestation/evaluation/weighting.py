@@ -2,7 +2,8 @@
 
 The weight is compared with `weight_min`, and rules can also read it. The requester's authority class provides the base
 weight. More is added for attestation evidence, for passed checks from other members, and for a credential that succeeds
-an earlier one.
+an earlier one. From edition 7, what the requester claims about itself adds nothing to a step that reads other members'
+data.
 
 Contributions a, b, ... are fractions, stored in parts per million, and combine as w = 1 - (1-a)(1-b)... (a noisy-or).
 So that every node computes the same integer, the contributions are sorted, and the product is rounded down at each
@@ -28,6 +29,10 @@ FULL_WEIGHT: Final = 1_000_000
 CONTINUITY_WEIGHT: Final = 100_000
 """The weight for a credential that continues the same subject's earlier credential, if the vote request includes both.
 """
+CONTINUITY_AGE_S: Final = 30 * 86_400
+"""From edition 7, how old the earlier credential must be, so that reissuing a new credential adds no weight."""
+HARDWARE_TIER_MIN: Final = 2
+"""The lowest trust tier that rests on more than the process's own report."""
 TIER_WEIGHTS: Final = (0, 100_000, 300_000, 500_000)
 """The weight for each trust tier. Measured software adds little, and a hardware root of trust adds more."""
 OBSERVATION_WEIGHT_MAX: Final = 250_000
@@ -61,6 +66,9 @@ def compute_intent_weight(
     corroborating_records: Mapping[bytes, AnyRecord],
     subjects: frozenset[bytes],
     observation_weight: int,
+    *,
+    continued_since: int | None = None,
+    ignores_own_claims: bool = False,
 ) -> tuple[int, tuple[WeightContribution, ...]]:
     """Return an intent's weight, a score of how well it is supported, and the contributions to that score.
 
@@ -79,20 +87,24 @@ def compute_intent_weight(
         subjects: the record IDs of the intent and its inputs.
         observation_weight: the weight that the policy gives to one member's report of a passed check, in parts per
             million.
+        continued_since: if set, the earlier credential counts only if it was already valid at this time.
+        ignores_own_claims: whether to leave out what the requester's member can claim alone: a class that any member
+            may issue, an earlier credential, and tier 1.
     """
     contributions: list[WeightContribution] = []
-    class_weights = {entry.name: entry.weight for entry in taxonomy.classes}
+    # A class with `issuers` was either certified by another member, or entrusted to this member by the taxonomy.
+    class_weights = {
+        entry.name: entry.weight for entry in taxonomy.classes if entry.issuers or not ignores_own_claims
+    }
     name = max(chain.classes, key=lambda c: (class_weights.get(c, 0), c))
     contributions.append(
         WeightContribution(code="authority_class", source=name, weight=class_weights.get(name, 0))
     )
-    previous = chain.subject_credential.previous
-    earlier = dependency_records.get(previous) if previous is not None else None
-    if earlier is not None and isinstance(earlier.body, Credential) and earlier.body.subject == chain.subject:
+    if not ignores_own_claims and _has_continuity(chain, dependency_records, continued_since):
         contributions.append(
             WeightContribution(code="continuity", source=chain.subject, weight=CONTINUITY_WEIGHT)
         )
-    if tier:
+    if tier >= (HARDWARE_TIER_MIN if ignores_own_claims else 1):
         contributions.append(WeightContribution(code="tier", source=str(tier), weight=TIER_WEIGHTS[tier]))
     member_weight = min(observation_weight, OBSERVATION_WEIGHT_MAX)
     contributions.extend(
@@ -101,6 +113,16 @@ def compute_intent_weight(
     )
     contributions.sort()
     return combine_weights([contribution.weight for contribution in contributions]), tuple(contributions)
+
+
+def _has_continuity(
+    chain: CredentialChain, dependency_records: Mapping[bytes, AnyRecord], since: int | None
+) -> bool:
+    previous = chain.subject_credential.previous
+    earlier = dependency_records.get(previous) if previous is not None else None
+    if earlier is None or not isinstance(earlier.body, Credential) or earlier.body.subject != chain.subject:
+        return False
+    return since is None or earlier.body.not_before <= since
 
 
 def _find_corroborating_members(

@@ -19,6 +19,7 @@ from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.epochs import EpochState
 from comity.attestation.evaluation.adverse import evaluate_adverse_records
 from comity.attestation.evaluation.approvals import DECLINED
+from comity.attestation.evaluation.certifications import get_certified_class, is_valid_certification
 from comity.attestation.evaluation.evidence import matches_software
 from comity.attestation.evaluation.reporting_rights import ReportingRights
 from comity.attestation.evaluation.reviews import is_unexpired_code_statement
@@ -107,7 +108,7 @@ def gather_supporting_records(
 
     At most `DEPENDENCY_RECORDS_MAX` records are listed, in this order:
 
-    1. The requester's credentials.
+    1. The requester's credentials, and other members' certifications of them.
     2. The records in `offered`.
     3. The inputs' lineage records. These are listed individually only if some are missing, or if the coalition uses the
        first protocol version.
@@ -138,7 +139,8 @@ def gather_supporting_records(
         if link.body.previous is not None:
             watched.add(link.body.previous)
             include_record(record_set.get(link.body.previous))
-    for record in offered:
+    certifications = list_certifications(links[0], record_set, t) if links else []
+    for record in (*certifications, *offered):
         include_record(record)
         if isinstance(record.body, Attestation):
             for challenge in record.body.challenges:
@@ -177,6 +179,18 @@ def gather_supporting_records(
     watched.update(missing, owners, attestation_keys)
     watched.update(group.source for group in intent.body.classes if group.source is not None)
     return VoteRequestRecords(chosen, lineage, frozenset(watched), epochs)
+
+
+def list_certifications(credential: AnyRecord, record_set: RecordSet, t: int) -> list[AnyRecord]:
+    """Return the valid, unrevoked certifications of a credential: for each class, the one that expires last."""
+    governance = record_set.get_governance()
+    by_class: dict[str, AnyRecord] = {}
+    observations = filter_by_body_type(Observation, record_set.list_by_subject(credential.id))
+    for record in sorted(observations, key=lambda r: (r.body.not_after, r.id)):
+        is_valid = governance is not None and is_valid_certification(record, credential, governance, t)
+        if is_valid and not _count_adverse_records(record, credential, record_set, t):
+            by_class[get_certified_class(record)] = record
+    return list(by_class.values())
 
 
 def _list_candidate_records(
