@@ -7,7 +7,7 @@ each class, so inheritance can only cause more to be withheld.
 A column doesn't inherit a class in either of these cases:
 
 - The output's policy entry lists the column in its `columns` setting.
-- The input's owners have waived their right to consent.
+- The input's owners have waived its column classes.
 
 An entry can also assign classes by wildcard, in its `column_classes` setting. Those classes are treated as inherited.
 
@@ -34,8 +34,13 @@ from comity.attestation.evaluation.claims import list_permitted_groups
 from comity.attestation.evaluation.crossing import CrossingSource
 from comity.attestation.evaluation.evaluation_context import CompiledPolicy, EvaluationContext, Governance
 from comity.attestation.evaluation.lineage import ParentOutput, VerifiedInput
-from comity.attestation.evaluation.owners import SourceVersion, find_applicable_transitions
+from comity.attestation.evaluation.owners import (
+    SourceVersion,
+    find_applicable_transitions,
+    find_class_waivers,
+)
 from comity.attestation.policy.engine import ColumnFacts
+from comity.attestation.policy.obligation_columns import find_unmaskable_copy
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, PartitionGroup, Permit
 from comity.protocol.bodies.governance import AssetRule
 from comity.protocol.bodies.outcome import Outcome, convert_ranges_to_indices
@@ -61,6 +66,8 @@ INLINE_LISTING_KEYS_MAX: Final = 32
 """The number of column keys above which a governance state may refer to a policy's column list by its digest. Fewer
 keys take no more space than the digest and the origin asset.
 """
+SHOWN_NAME_CHARS_MAX: Final = 60
+"""The length to which a cause shortens a column name that is too long for a parameter."""
 CACHED_LISTINGS_MAX: Final = 1_024
 """The number of policy entries whose column keys are cached, which is as many as one policy can have."""
 
@@ -120,7 +127,7 @@ def propagate_column_classes(
     A column inherits from input columns with the same name (case-insensitive), and from any input columns that the
     intent declares it to be derived from. There are two exceptions:
 
-    - An input passes on nothing if all of its owners have waived their right to consent to this output.
+    - An input passes on nothing if all of its owners have waived its column classes for this output.
     - A policy can override an inherited class by listing a declared column in the output's entry. The override applies
       only if every policy that may have assigned the class does so.
 
@@ -136,7 +143,7 @@ def propagate_column_classes(
         governance.epoch,
         context.vote_request.body.t,
     )
-    released = {record.member for record in transitions if record.body.type == "release"}
+    released = find_class_waivers(transitions, governance.edition)
     is_without_columns = group.listed and not group.columns
     output_patterns: ColumnsByLabel = (
         defaultdict(set) if is_without_columns else get_pattern_column_classes(governance, group.asset)
@@ -676,7 +683,10 @@ def _fits_in_state(entries: Sequence[ClassifiedColumns], bytes_max: int = COLUMN
 def compute_classes_to_record(
     context: EvaluationContext, group: PartitionGroup, inherited_classes: InheritedClasses, outcome: Outcome
 ) -> tuple[tuple[ClassifiedColumns, ...], Finding | None]:
-    """Return the column classes to record for an output, and a refusal if a record can't represent them."""
+    """Return the column classes to record for an output, and a refusal if a record can't represent them.
+
+    From edition 7 on, a copy of a masked column is also refused if no obligation can list the copy's name.
+    """
     if context.governance.edition < Edition.THIRD:
         return (), None
     entries = _build_output_class_entries(context, group, inherited_classes, outcome)
@@ -686,4 +696,8 @@ def compute_classes_to_record(
     if any(entry.column_class in withheld and (entry.every or entry.listing) for entry in entries):
         # The state wouldn't show which columns the output must not contain.
         return entries, refuse("columns_undeclared", asset=group.asset)
+    if context.governance.edition >= Edition.SEVENTH and (
+        copy := find_unmaskable_copy(outcome, group.column_notes)
+    ):
+        return entries, refuse("column_not_permitted", asset=group.asset, column=copy[:SHOWN_NAME_CHARS_MAX])
     return entries, None

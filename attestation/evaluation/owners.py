@@ -11,6 +11,7 @@ from comity.attestation.authority.findings import Finding, defer
 from comity.protocol.bodies.execution import Transition
 from comity.protocol.bodies.governance import OwnerPolicy
 from comity.protocol.bodies.outcome import Need
+from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.serialization.identifiers import matches_pattern
 from comity.protocol.serialization.verified import VerifiedRecord, filter_by_body_type
@@ -76,6 +77,15 @@ def compute_output_owners(
     released = {record.member for record in transitions if record.body.type == "release"}
     inherited = {owner for source in inputs for owner in source.state.owners}
     return tuple(sorted({writer} | (inherited - released)))
+
+
+def find_class_waivers(transitions: Iterable[VerifiedRecord[Transition]], edition: Edition) -> set[str]:
+    """Return the owners that have waived their data's column classes. Before edition 7, every waiver does so."""
+    return {
+        record.member
+        for record in transitions
+        if record.body.type == "release" and (record.body.waives_classes or edition < Edition.SEVENTH)
+    }
 
 
 def was_member(epochs: Iterable[EpochState], organization: str) -> bool:

@@ -19,6 +19,7 @@ from comity.protocol.decision_inputs.column_classes import compute_column_key
 from comity.protocol.decision_inputs.value_obligations import (
     REPLACEMENTS,
     ROW_FILTERS,
+    can_list_column,
     expand_class_to_columns,
     resolve_obligation_columns,
 )
@@ -66,6 +67,29 @@ def attach_obligation_columns(
     ]
 
 
+def _list_uncovered_copies(obligation: Obligation, notes: Sequence[ColumnAnnotation]) -> list[str]:
+    """Return the escaped names of the copies of the columns that an obligation replaces, unless it lists them too."""
+    if obligation.code not in REPLACEMENTS:
+        return []
+    replaced = {
+        compute_column_key(escape_column_name(name))
+        for name in resolve_obligation_columns(obligation.parameters)
+    }
+    names = [note.name for note in notes if replaced.intersection(map(compute_column_key, note.copy_of))]
+    return [name for name in names if compute_column_key(name) not in replaced]
+
+
+def find_unmaskable_copy(outcome: Outcome, notes: Sequence[ColumnAnnotation]) -> str:
+    """Return the first copy of a replaced column whose name is too long for an obligation, or an empty string."""
+    long_copies = [
+        note for note in notes if note.copy_of and not can_list_column(unescape_column_name(note.name))
+    ]
+    if not long_copies:
+        return ""
+    names = (name for each in outcome.obligations for name in _list_uncovered_copies(each, long_copies))
+    return min(names, default="")
+
+
 def extend_to_copied_columns(outcome: Outcome, notes: Sequence[ColumnAnnotation]) -> Outcome:
     """Return `outcome` with its value replacements, such as masks, extended to copies of the replaced columns."""
     copies = [note for note in notes if note.copy_of]
@@ -73,21 +97,11 @@ def extend_to_copied_columns(outcome: Outcome, notes: Sequence[ColumnAnnotation]
         return outcome
     added: list[Obligation] = []
     for obligation in outcome.obligations:
-        if obligation.code in REPLACEMENTS:
-            replaced = {
-                compute_column_key(escape_column_name(name))
-                for name in resolve_obligation_columns(obligation.parameters)
-            }
-            names = [
-                note.name for note in copies if replaced.intersection(map(compute_column_key, note.copy_of))
-            ]
-            uncovered_copies = [
-                unescape_column_name(name) for name in names if compute_column_key(name) not in replaced
-            ]
-            added += (
-                Obligation(obligation.code, parameters)
-                for parameters in expand_class_to_columns(obligation.parameters, uncovered_copies)
-            )
+        uncovered_copies = map(unescape_column_name, _list_uncovered_copies(obligation, copies))
+        added += (
+            Obligation(obligation.code, parameters)
+            for parameters in expand_class_to_columns(obligation.parameters, uncovered_copies)
+        )
     if not added:
         return outcome
     return msgspec.structs.replace(outcome, obligations=merge_reasons(outcome.obligations, tuple(added)))

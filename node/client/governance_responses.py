@@ -339,6 +339,8 @@ class TransitionTerms(TypedDict):
     """The lowest trust tier that is allowed."""
     to: str | None
     """The ID of the coalition that the data may be transferred to. Null for other types."""
+    waives_classes: bool
+    """Whether a waiver also gives up the column classes of the owner's data. Before edition 7, every waiver does."""
 
 
 class TransitionEntry(TransitionTerms):

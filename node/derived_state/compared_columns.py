@@ -19,7 +19,7 @@ from comity.attestation.evaluation.inherited_classes import (
     get_pattern_column_classes,
     unpack_column_classes,
 )
-from comity.attestation.evaluation.owners import find_applicable_transitions
+from comity.attestation.evaluation.owners import find_applicable_transitions, find_class_waivers
 from comity.node.client.column_schemas import ANY_INPUT, REPLACED, ColumnCopy, ComparedClass, ComparedColumns
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import list_linked_intents, load_intent_state
@@ -147,7 +147,7 @@ def _collect_inheritable_classes(
 def _find_waiving_owners(
     core: CoalitionCore, governance: Governance, intent: Intent, permit: Permit, asset: str
 ) -> set[str]:
-    """Return the owners that have waived their right to consent to a step's output.
+    """Return the owners that have waived their data's column classes for a step's output.
 
     The output inherits no column classes from data that belongs only to these owners.
     """
@@ -158,7 +158,7 @@ def _find_waiving_owners(
     active_transitions = find_applicable_transitions(
         asset, intent.purpose, transitions, governance.epoch, permit.t
     )
-    return {record.member for record in active_transitions if record.body.type == "release"}
+    return find_class_waivers(active_transitions, governance.edition)
 
 
 def _to_sorted_hex(keys: Iterable[bytes]) -> list[str]:

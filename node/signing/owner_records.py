@@ -54,6 +54,7 @@ def sign_transition(
     tier_to: int,
     days: int,
     to: bytes | None = None,
+    waives_classes: bool = False,
 ) -> SignedRecord:
     """Sign a transition, in which an owner relaxes its control over outputs derived from its data.
 
@@ -73,6 +74,7 @@ def sign_transition(
         purpose=purpose,
         tier_to=tier_to,
         to=to,
+        waives_classes=waives_classes,
     )
     return identity.create_record("transition", body, at)
 

@@ -603,7 +603,8 @@ class Transition(CanonicalStruct, frozen=True):
     It applies to the outputs that match the pattern `asset` and are produced for `purpose`. An empty `purpose` matches
     every purpose. `type` specifies the effect:
 
-    - `release`: the signer is no longer an owner of those outputs.
+    - `release`: the signer is no longer an owner of those outputs. From the seventh edition on, the outputs still
+      inherit the column classes of the signer's data, unless `waives_classes` is set.
     - `trust`: the signer's data may flow into those outputs if the step runs at the trust tier `tier_to` or above.
     - `cross`: the data may be transferred to the coalition `to`.
     """
@@ -616,6 +617,7 @@ class Transition(CanonicalStruct, frozen=True):
     purpose: ShortText = ""
     tier_to: Annotated[int, msgspec.Meta(ge=0, le=3)] = 0
     to: Digest | None = None
+    waives_classes: bool = False
     critical: tuple[ShortText, ...] = ()
 
 

@@ -128,6 +128,12 @@ UPGRADE_NOTES: Final = {
             " such copies. To keep a copied column, list it as plain."
         ),
     ),
+    Edition.SEVENTH: (
+        (
+            "Waivers, including existing ones, no longer remove column classes such as `personal` from derived"
+            " tables, unless they were signed with `comity waive --column-classes`."
+        ),
+    ),
 }
 """The changes in behavior that a coalition sees when it upgrades to an edition without changing its policies."""
 

@@ -262,7 +262,7 @@ SCHEMA_TABLES = """
     Metering: authority:digest rows?:natural bytes?:natural duration_ms?:natural
     Verification: checks?:Cause[0-64]
     Transition: type:=cross|release|trust asset:pattern not_before:time not_after:time purpose?:short
-        tier_to?:tier to?:digest
+        tier_to?:tier to?:digest waives_classes?:boolean
     Voucher: statement:VoucherStatement words:Word[1-13] epochs:digest[1-4096]
     VoucherStatement: coalition:digest epoch:digest to:digest carrier:member entries:digest[1-1024]
         not_after:time onward?:Destination[0-256]

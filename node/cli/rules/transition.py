@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 from operator import itemgetter
-from typing import Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
 from comity.node.cli.rules.record import deliver_and_report
 from comity.node.cli.terminal.commands import create_command_group, register_command
@@ -25,8 +25,12 @@ from comity.node.cli.terminal.options import (
     declare_option,
 )
 from comity.node.cli.terminal.output import print_warnings
+from comity.node.messages.escaping import quote_for_shell
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import qualify_asset_pattern
+
+if TYPE_CHECKING:
+    from comity.node.coalition.coalition_file import CoalitionFile
 
 app = create_command_group(
     "transition", "Waive your consent right over derived data, or allow its use at a lower trust tier."
@@ -50,6 +54,13 @@ MinTierOption = Annotated[
         "With --type trust: the lowest trust tier at which the data may be processed.",
         "--min-tier",
         "--tier-to",
+    ),
+]
+ColumnClassesOption = Annotated[
+    bool,
+    declare_flag(
+        "--column-classes",
+        "Also waive the column classes of your data, such as `personal`, so that the outputs don't inherit them.",
     ),
 ]
 AssetOption = Annotated[
@@ -80,6 +91,7 @@ def publish_transition(
         declare_option("NAME", "Only apply to outputs created for this purpose. Defaults to any purpose."),
     ] = "",
     tier_to: MinTierOption = 0,
+    waives_classes: ColumnClassesOption = False,
     days: DaysOption = 90,
     strict: StrictOption = False,
     out: OutOption = None,
@@ -91,8 +103,8 @@ def publish_transition(
     right to consent to their use, allow a step with a lower trust tier to produce them, or allow them to be
     transferred to another coalition.
 
-    An output normally inherits column classes, such as `personal`, from its inputs. If all owners of an input
-    waive their rights over the output, the output no longer inherits that input's classes.
+    After a waiver, an output still inherits column classes, such as `personal`, from an input, unless all of
+    the input's owners pass --column-classes.
     """
     from comity.node.signing.context import is_record_id
     from comity.node.signing.known_names import load_known_names
@@ -105,8 +117,12 @@ def publish_transition(
             " with other types. Members of that coalition can look up the ID with `comity coalition list"
             " --json`."
         )
+    if waives_classes and kind != "release":
+        raise ConfigError("--column-classes applies only to a waiver. Remove it, or use --type waive.")
     signing = at.load_signing_context()
     identity = signing.load_organization_identity(at.organization_key, signing.read_coalition_id())
+    if kind == "release" and not waives_classes:
+        _require_classes_kept(signing.read_coalition_file())
     # Don't validate the domain, because the output's writer may join the coalition later.
     full_pattern = qualify_asset_pattern(asset, member=identity.member)
     if kind == "cross" and len(signing.read_coalition_file().members) == 1:
@@ -133,9 +149,10 @@ def publish_transition(
         tier_to=tier_to,
         days=days,
         to=bytes.fromhex(to) or None,
+        waives_classes=waives_classes,
     )
     action = {
-        "release": "waives its consent right over",
+        "release": f"waives {'its column classes and ' if waives_classes else ''}its consent right over",
         "trust": f"allows its data to be processed at trust tier {tier_to} for",
         "cross": (
             f"allows its data to be imported into the coalition {shorten_id(to)}, whose members then decide"
@@ -146,6 +163,24 @@ def publish_transition(
         f", when created for {purpose}." if purpose else "."
     )
     deliver_and_report(signing, signed, out, message, as_json=at.as_json, warnings=warnings)
+
+
+def _require_classes_kept(file: CoalitionFile) -> None:
+    """Refuse a waiver of consent alone if the coalition's edition would also remove the column classes."""
+    from comity.attestation.bundles.engine_ids import ENGINES
+    from comity.node.coalition.epoch_signing import decode_epoch
+    from comity.protocol.decision_inputs.editions import Edition, select_engine
+
+    if not file.epochs:
+        return
+    edition = select_engine(decode_epoch(file.epochs[-1]).engines, ENGINES)[1]
+    if Edition.THIRD <= edition < Edition.SEVENTH:
+        raise ConfigError(
+            f"Nothing was signed. {file.name} uses edition {edition} of the evaluation rules, in which a waiver"
+            " also removes your data's column classes, such as `personal`, from the outputs. If you intend this,"
+            " add --column-classes. To waive only your consent, upgrade the coalition first:",
+            command=f"comity coalition upgrade --coalition {quote_for_shell(file.name)}",
+        )
 
 
 @register_command(

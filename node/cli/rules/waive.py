@@ -5,7 +5,7 @@ from __future__ import annotations
 from inspect import unwrap
 from typing import Annotated
 
-from comity.node.cli.rules.transition import publish_transition
+from comity.node.cli.rules.transition import ColumnClassesOption, publish_transition
 from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.options import (
     DaysOption,
@@ -33,14 +33,16 @@ def waive(
         str,
         declare_option("NAME", "Only apply to outputs created for this purpose. Defaults to any purpose."),
     ] = "",
+    waives_classes: ColumnClassesOption = False,
     days: DaysOption = 90,
     strict: StrictOption = False,
     out: OutOption = None,
 ) -> None:
     """Waive your consent right over outputs derived from your data.
 
-    An output normally inherits column classes, such as `personal`, from its inputs. If all owners of an input
-    waive their rights over the output, the output no longer inherits that input's classes. To list or
-    withdraw waivers, use `comity transition`.
+    An output still inherits column classes, such as `personal`, from an input, unless all of the input's
+    owners pass --column-classes. To list or withdraw waivers, use `comity transition`.
     """
-    unwrap(publish_transition)(at, asset, purpose=purpose, days=days, strict=strict, out=out)
+    unwrap(publish_transition)(
+        at, asset, purpose=purpose, waives_classes=waives_classes, days=days, strict=strict, out=out
+    )
