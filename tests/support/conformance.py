@@ -57,6 +57,7 @@ from memory_coalition import (
     YEAR,
     MemoryCoalition,
     build_policy_body,
+    build_taxonomy_body,
 )
 from next_epochs import build_next_epoch
 
@@ -185,11 +186,17 @@ class _VectorBuilder:
                 column_classes=(ColumnClass("*email", "personal"),),
                 critical=("closed", "column_classes", "recognises"),
             )
+        taxonomy = build_taxonomy_body()
         for topic in _import_topics(edition):
+            if hasattr(topic, "extend_taxonomy"):
+                taxonomy = topic.extend_taxonomy(taxonomy)
             if hasattr(topic, "extend_policy"):
                 policy = topic.extend_policy(policy)
         self.memory_coalition = MemoryCoalition(
-            policy=policy, edition=edition, publishers=(BOARD,) * (edition >= Edition.THIRD)
+            policy=policy,
+            taxonomy=taxonomy,
+            edition=edition,
+            publishers=(BOARD,) * (edition >= Edition.THIRD),
         )
         if edition >= Edition.THIRD:
             self.memory_coalition.distribute_records(sign_reference_values(self.memory_coalition[BOARD]))
