@@ -31,6 +31,7 @@ COMMAND_FOLDERS: Final = {
 _EXTRA_MODULES: Final = {
     "node": ("node_status", "node_backup", "node_doctor", "node_prune"),
     "coalition": ("coalition_invite", "coalition_changes", "coalition_proposals"),
+    "credential": ("credential_certify",),
     "policy": ("policy_confirm_list",),
     "key": ("key_sharing", "key_sealing"),
 }

@@ -58,6 +58,7 @@ from comity.node.client.share_schemas import Share
 from comity.node.client.step_schemas import RefusalRequest
 from comity.node.clock import Clock
 from comity.node.core.batches import admit_records_safely
+from comity.node.core.certifications import index_certification, send_certifications
 from comity.node.core.coalitions import BaseCore
 from comity.node.core.code_statements import index_code_statement, list_code_statements, send_code_statements
 from comity.node.core.crossings import (
@@ -602,6 +603,7 @@ class CoalitionCore(BaseCore):
         """
         for record in records:
             index_code_statement(self, record)
+            index_certification(self, record)
             slot = get_version_slot(record)
             if slot is not None and has_body_type(record, MaterializationRecord):
                 self.store.index_under_subject(compute_slot_subject(self.coalition, *slot), record.id)
@@ -756,6 +758,7 @@ class CoalitionCore(BaseCore):
         send_code_statements(
             self, list_code_statements(self, "", DEPENDENCY_RECORDS_MAX, self.identity.member), members
         )
+        send_certifications(self, members)
         send_vouchers(self, members)
         self.dispatch_requester_event(UpdatesArrived(members))
 

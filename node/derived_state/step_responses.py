@@ -147,7 +147,7 @@ def build_step_response(
     causes = select_causes_to_display(
         core, tracked.causes, outcome_by_status.get(tracked.status, "" if restrictions else "defer")
     )
-    needs = [convert_need_to_reason(need) for need in tracked.needs]
+    needs = [_describe_need(tracked, need) for need in tracked.needs]
     if tracked.status == "permitted" and tracked.permit is not None:
         return _build_permitted_response(core, tracked, tracked.permit, causes, common)
     if tracked.status == "refused":
@@ -184,6 +184,16 @@ def build_step_response(
         attest=needs_fresh_evidence(core, tracked),
         **common,
     )
+
+
+def _describe_need(tracked: TrackedIntent, need: Need) -> CodedReason:
+    """Describe a requirement of a deferred step. A requirement for more weight also gives the current weight."""
+    reason = convert_need_to_reason(need)
+    evaluations = (evaluation for vote in tracked.votes.values() for evaluation in vote.body.judgements)
+    weights = [evaluation.weight for evaluation in evaluations if need in evaluation.outcome.needs]
+    if need.code != "corroboration" or not weights:
+        return reason
+    return replace(reason, message=f"{reason.describe()} (it is now {min(weights)} ppm)")
 
 
 def _build_permitted_response(

@@ -28,6 +28,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Final
 
+from comity.attestation.evaluation.certifications import CERTIFIED
 from comity.attestation.state_machines.invalidation import ROLLBACK_DEPTH_MAX
 from comity.attestation.state_machines.releases import COPY_DECLINED, COPY_WAITS, RELEASED_TO
 from comity.node.client.result_preview_schemas import PREVIEW_CLAIM
@@ -243,12 +244,12 @@ def _is_observation_still_needed(observation: SignedRecord, now: int) -> bool:
     - A record that a version was copied to a partner, or that such a copy was declined.
     - A record that an export was delivered, or that a share's recipients changed.
     - A record that someone viewed a version.
-    - An unexpired code review or authorship record.
+    - An unexpired code review, authorship record, or certification.
     """
     record = try_decode_record(observation, Observation)
     return record is not None and (
         record.body.claim in (RELEASED_TO, COPY_DECLINED, DELIVERY_CLAIM, PREVIEW_CLAIM, RECIPIENT_CLAIM)
-        or (record.body.claim in OUTCOMES and now < record.body.not_after)
+        or (record.body.claim in (*OUTCOMES, CERTIFIED) and now < record.body.not_after)
     )
 
 

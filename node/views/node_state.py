@@ -26,6 +26,7 @@ from comity.node.derived_state.revocations import (
     get_revocation_status,
 )
 from comity.node.messages.coded_reasons import convert_need_to_reason
+from comity.node.views.certifications import group_certification_entries
 from comity.node.views.connectivity import ConnectionView
 from comity.node.views.log_state import build_log_status
 from comity.node.views.member_problems import (
@@ -323,6 +324,7 @@ def list_credential_entries(core: CoalitionCore) -> list[CredentialEntry]:
     rows: list[CredentialEntry] = []
     now = core.clock.now()
     replaced = compute_replacement_times(core, now)
+    certifications = group_certification_entries(core)
     governance = core.record_set.get_governance()
     known_classes = (
         {entry.name for entry in governance.taxonomy.classes} if governance is not None else set[str]()
@@ -340,5 +342,7 @@ def list_credential_entries(core: CoalitionCore) -> list[CredentialEntry]:
                 **terms,
             }
         )
+        if record.id in certifications:
+            rows[-1]["certifications"] = certifications[record.id]
     own_member = core.identity.member
     return sorted(rows, key=lambda row: (row["member"] != own_member, row["subject"], -row["not_before"]))

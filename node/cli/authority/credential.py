@@ -371,7 +371,7 @@ def list_credentials(at: ListOptions) -> None:
         ("SUBJECT", "CLASSES", "STATUS", "EXPIRES", "KIND", "ACTIONS", "CREDENTIAL"),
         lambda credential: (
             credential["subject"],
-            " ".join(credential["classes"]),
+            _format_classes(credential),
             _format_credential_status(credential),
             format_time_to_minute(credential["not_after"]),
             credential["subject_kind"],
@@ -385,6 +385,13 @@ def list_credentials(at: ListOptions) -> None:
 def get_state_label(state: str) -> str:
     """Return the display label for a credential state."""
     return _STATE_LABELS.get(state, state)
+
+
+def _format_classes(row: CredentialEntry) -> str:
+    certified = {
+        f"{c['authority_class']} (by {c['member']})" for c in row.get("certifications", ()) if c["counts"]
+    }
+    return " ".join((*row["classes"], *sorted(certified)))
 
 
 def _format_credential_status(row: CredentialEntry) -> str:
