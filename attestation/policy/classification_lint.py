@@ -372,7 +372,7 @@ def _lint_seals_and_releases(policy: Policy, rules: list[AssetRule]) -> Iterator
             covers_recipients = EVERYBODY in earlier_release.recipients or set(release.recipients) <= set(
                 earlier_release.recipients
             )
-            if covers_recipients and is_class_within(data_class, earlier_release.data_class):
+            if covers_recipients and data_class == earlier_release.data_class:
                 message = (
                     f"this release of {data_class} never applies, because an earlier release of"
                     f" {earlier_release.data_class} takes precedence"

@@ -6,9 +6,10 @@ Spec: docs/spec/policy.md section 8.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
-from comity.protocol.bodies.governance import Policy, Release
+from comity.attestation.authority.roles import is_listed_issuer
+from comity.protocol.bodies.governance import Policy, Release, Taxonomy
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 
 EVERYBODY = "*"
@@ -23,19 +24,21 @@ class ReleaseTerms:
             the copy.
         approvals: the authority classes that must approve the copy.
         each_version: those of `approvals` that must approve each version separately, instead of the asset as a whole.
+        releases: the releases whose approvals are required.
     """
 
     withheld: tuple[str, ...] = ()
     approvals: tuple[str, ...] = ()
     each_version: tuple[str, ...] = ()
+    releases: tuple[Release, ...] = field(default=(), compare=False)
 
 
 def get_release_terms(policies: Iterable[Policy], state: GovernanceState, member: str) -> ReleaseTerms:
     """Return the terms on which `policies` allow `member` to get a copy of a version.
 
     `state` is the version's recorded metadata, which includes its data classes. If a policy has any release settings,
-    they must allow the member to get every one of those classes. For each class, the first matching setting applies. No
-    setting matches data that has no class.
+    they must allow the member to get every one of those classes. Only the settings for the most specific matching class
+    decide that. No setting matches data that has no class.
     """
     return get_release_terms_for_classes(policies, state.data_classes, member)
 
@@ -48,19 +51,46 @@ def get_release_terms_for_classes(
     Use this instead of `get_release_terms` if only the data's classes are known.
     """
     withheld: set[str] = set()
-    approvals: set[str] = set()
-    each_version: set[str] = set()
+    releases: list[Release] = []
     for policy in policies:
         if not policy.releases:
             continue
         for data_class in data_classes or ("",):
-            release = next((r for r in policy.releases if _matches_release(r, data_class, member)), None)
-            if release is None:
+            applicable = _find_applicable_releases(policy, data_class, member)
+            releases += applicable
+            if not applicable:
                 withheld.add(data_class)
-            else:
-                approvals.update(release.approvals)
-                each_version.update(release.approvals if release.each_version else ())
-    return ReleaseTerms(tuple(sorted(withheld)), tuple(sorted(approvals)), tuple(sorted(each_version)))
+    approvals = {name for release in releases for name in release.approvals}
+    each_version = {name for release in releases if release.each_version for name in release.approvals}
+    return ReleaseTerms(
+        tuple(sorted(withheld)),
+        tuple(sorted(approvals)),
+        tuple(sorted(each_version)),
+        tuple(dict.fromkeys(releases)),
+    )
+
+
+def _find_applicable_releases(policy: Policy, data_class: str, member: str) -> list[Release]:
+    """Return the releases whose approvals a copy needs, or an empty list if the policy doesn't allow the copy."""
+    covering = [release for release in policy.releases if is_class_within(data_class, release.data_class)]
+    most_specific = max((release.data_class for release in covering), key=len, default="")
+    matching = [release for release in covering if {EVERYBODY, member} & set(release.recipients)]
+    deciding = next((release for release in matching if release.data_class == most_specific), None)
+    # A broader release that comes first can't allow the copy, but its approvals are required too.
+    return [matching[0], deciding] if deciding is not None else []
+
+
+def is_listed_approver(
+    policies: Iterable[Policy], taxonomy: Taxonomy, authority_classes: Sequence[str], member: str
+) -> bool:
+    """Check whether the taxonomy or any release explicitly lets `member` approve in one of `authority_classes`."""
+    if any(is_listed_issuer(taxonomy, name, member) for name in authority_classes):
+        return True
+    return any(
+        member in release.approvers and not set(release.approvals).isdisjoint(authority_classes)
+        for policy in policies
+        for release in policy.releases
+    )
 
 
 def requires_per_version_approval(
@@ -76,8 +106,3 @@ def requires_per_version_approval(
 def is_class_within(inner: str, outer: str) -> bool:
     """Check whether the data class `inner` is `outer` or a subclass of it, as `health/lab` is of `health`."""
     return f"{inner}/".startswith(f"{outer}/")
-
-
-def _matches_release(release: Release, data_class: str, member: str) -> bool:
-    recipients = {EVERYBODY, member} & set(release.recipients)
-    return bool(recipients) and is_class_within(data_class, release.data_class)

@@ -25,6 +25,7 @@ from comity.attestation.authority.credentials import (
     check_credential_scope,
     verify_credential_chain,
 )
+from comity.attestation.authority.roles import is_listed_issuer, list_role_sets
 from comity.attestation.evaluation.evaluation_context import Governance
 from comity.attestation.evaluation.owners import find_applicable_transitions, was_member
 from comity.attestation.evaluation.reviews import is_person
@@ -39,7 +40,7 @@ from comity.attestation.state_machines.pooling import find_originating_offer, li
 from comity.attestation.state_machines.record_set import RecordSet
 from comity.attestation.state_machines.supporting_records import get_credential_chain
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, Observation, Transition
-from comity.protocol.bodies.governance import Policy, Suspension
+from comity.protocol.bodies.governance import Policy, Release, Suspension, Taxonomy
 from comity.protocol.pooling.records import AGGREGATES_RELEASED
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import is_pattern_within, sha256
@@ -364,7 +365,7 @@ def get_version_approver_classes(
     The result is empty unless the credential belongs to a person in the writer's organization.
     """
     approver_chain = CredentialChain(tuple(get_credential_chain(credential, record_set)))
-    is_own = is_person(approver_chain) and all(link.member == version.member for link in approver_chain.links)
+    is_own = all(link.member == version.member for link in approver_chain.links)
     return _get_approver_classes(record_set, governance, credential, version, t) if is_own else ()
 
 
@@ -378,8 +379,10 @@ def find_release_needs(
     then needs all of the following:
 
     - The policies must release each of the version's data classes to the member.
-    - Each required authority class must approve. For a per-version approval or a site's response, the approver must be
-      a person in the writer's organization, and must approve this exact content.
+    - A different person must approve for each authority class that a release requires. That person must belong to the
+      writer, to an owner other than the recipient, or to a member that the release or the class's `issuers` lists.
+    - For a per-version approval or a site's response, the approver must belong to the writer, and must approve this
+      exact content.
     - Each owner must consent, except for the writer, the recipient, and owners that were never members. An owner
       consents by approving with its organization key, or by waiving its right to consent for the asset and purpose.
 
@@ -399,30 +402,67 @@ def find_release_needs(
     terms = get_release_terms(policies, msgspec.structs.replace(state, data_classes=classes), member)
     needed = tuple(sorted({*terms.approvals, *offer_approvals}))
     each_version = tuple(sorted({*terms.each_version, *offer_approvals}))
-    about_asset = record_set.list_by_subject(compute_release_subject(version.body.asset))
-    asset_approvals = [
-        record
-        for record in iter_valid_release_approvals(record_set, about_asset, t)
-        if _is_release_to_member(record, member)
-    ]
-    people = (record.authority for record in asset_approvals if record.role == "subject")
-    approved: set[str] = set()
-    for person in people:
-        approved.update(_get_approver_classes(record_set, governance, person, version, t))
-    approved -= set(each_version)
-    if each_version:
-        for record, names in iter_copy_decisions(record_set, governance, version, member, t):
-            if record.body.claim == RELEASED_TO:
-                approved.update(names)
+    approvers = _list_approvers(record_set, governance, version, member, each_version, t)
+    members = _list_approving_members(version, member)
+    missing: set[str] = set()
+    # An offer's approvals work like those of one more release.
+    for release in (*terms.releases, Release("", (member,), offer_approvals)):
+        missing |= _find_unfilled_roles(release, approvers, members, governance.taxonomy)
     agreed = find_consenting_owners(record_set, version, member, t)
     not_agreed = (owner for owner in state.owners if owner not in {*agreed, version.member, member})
     return ReleaseNeeds(
         withheld=terms.withheld,
-        approvals=tuple(name for name in needed if name not in approved),
+        approvals=tuple(sorted(missing)),
         owners=tuple(owner for owner in not_agreed if was_member(governance.epochs.values(), owner)),
         needed=needed,
         each_version=each_version,
     )
+
+
+def _list_approving_members(version: VersionRecord, recipient: str) -> set[str]:
+    """Return the members that may approve a copy without being listed: the writer, and owners that don't receive it."""
+    state = version.header.governance
+    owners = state.owners if state is not None and recipient != EVERYBODY else ()
+    return {version.member, *(owner for owner in owners if owner != recipient)}
+
+
+def _list_approvers(
+    record_set: RecordSet,
+    governance: Governance,
+    version: VersionRecord,
+    member: str,
+    each_version: tuple[str, ...],
+    t: int,
+) -> list[tuple[CredentialChain, str]]:
+    """List the credential chain of each person who approved a copy, once for each class that they approved in."""
+    decisions: list[tuple[AnyRecord, Iterable[str]]] = []
+    about_asset = record_set.list_by_subject(compute_release_subject(version.body.asset))
+    for record in iter_valid_release_approvals(record_set, about_asset, t):
+        if record.role == "subject" and _is_release_to_member(record, member):
+            classes = _get_approver_classes(record_set, governance, record.authority, version, t)
+            decisions.append((record, [name for name in classes if name not in each_version]))
+    if each_version:
+        for record, classes in iter_copy_decisions(record_set, governance, version, member, t):
+            if record.body.claim == RELEASED_TO:
+                decisions.append((record, classes))
+    return [
+        (CredentialChain(tuple(get_credential_chain(decision.authority, record_set))), name)
+        for decision, names in decisions
+        for name in names
+    ]
+
+
+def _find_unfilled_roles(
+    release: Release, approvers: Iterable[tuple[CredentialChain, str]], members: set[str], taxonomy: Taxonomy
+) -> set[str]:
+    """Return the roles that a release still needs, given that each person fills one. `members` may always approve."""
+    choices: list[tuple[CredentialChain, frozenset[str]]] = []
+    for approver, role in approvers:
+        member = approver.links[0].member
+        is_entitled = member in (*members, *release.approvers) or is_listed_issuer(taxonomy, role, member)
+        if is_entitled and role in release.approvals:
+            choices.append((approver, frozenset({role})))
+    return set(release.approvals) - list_role_sets(choices)[0]
 
 
 def find_consenting_owners(record_set: RecordSet, version: VersionRecord, member: str, t: int) -> set[str]:
@@ -539,6 +579,7 @@ def _get_approver_classes(
     The result is empty unless all of the following are true:
 
     - The credential, and those that it was delegated from, are valid at time `t`.
+    - They all belong to people.
     - The credential allows `approve` for the version's asset, environment, and purpose.
     - The approver isn't approving their own work. Their credential chain must share no holder or key with the chain of
       the requester whose step wrote the version.
@@ -549,7 +590,7 @@ def _get_approver_classes(
         return ()
     links = {link.id: link for link in get_credential_chain(credential, record_set)}
     approver_chain = verify_credential_chain(credential, links, governance.epoch, governance.taxonomy, t)
-    if not isinstance(approver_chain, CredentialChain):
+    if not isinstance(approver_chain, CredentialChain) or not is_person(approver_chain):
         return ()
     requester = CredentialChain(tuple(get_credential_chain(intent.body.credential, record_set)))
     if approver_chain.subjects & requester.subjects or approver_chain.keys & requester.keys:

@@ -80,6 +80,7 @@ def iter_policy_files(records: Iterable[StoredRecord]) -> Iterator[tuple[str, by
                     "column_classes": value["assets"],
                     "declared_recipient": value["assets"],
                     "each_version": value["releases"],
+                    "approvers": value["releases"],
                     "cutoffs": columns,
                 }
                 for key, entries in newer.items():

@@ -236,6 +236,7 @@ def _summarize_policy(record: SignedRecord) -> JsonObject:
         "releases": [
             {"data_class": r.data_class, "recipients": list(r.recipients), "approvals": list(r.approvals)}
             | ({"each_version": True} if r.each_version else {})
+            | ({"approvers": list(r.approvers)} if r.approvers else {})
             for r in policy.releases
         ],
         "sealed": list(policy.sealed),

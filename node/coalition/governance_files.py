@@ -317,6 +317,7 @@ def _build_release(entry: ReleaseEntry) -> Release:
         approvals=tuple(sorted(set(entry.approvals))),
         each_version=entry.each_version,
         critical=("each_version",) if entry.each_version else (),
+        approvers=tuple(sorted(set(entry.approvers))),
     )
 
 
@@ -354,6 +355,9 @@ def _validate_release_approvals(document: TomlDocument, parsed_file: PolicyFile)
                 " version."
             )
             raise document.build_error(("releases", index, "each_version"), problem)
+        if entry.each_version and entry.approvers:
+            problem = "With `each_version`, only the writer's own people can approve. Remove `approvers`."
+            raise document.build_error(("releases", index, "approvers"), problem)
 
 
 def _read_recognitions(

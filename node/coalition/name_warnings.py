@@ -95,6 +95,8 @@ def check_policy_names(
             for index, release in enumerate(body.releases):
                 key = ("releases", index, "recipients")
                 warnings += _check_member_names(document, key, set(release.recipients) - {EVERYBODY}, names)
+                key = ("releases", index, "approvers")
+                warnings += _check_member_names(document, key, release.approvers, names)
     if taxonomy is not None:
         for path, body in zip(policies, bodies, strict=True):
             warnings += _check_approval_classes(read_toml(path, FILE_BYTES_MAX), body, class_names)

@@ -202,9 +202,13 @@ class ReleaseEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Releases to partners: `[[releases]]` in `policy.toml`.
 
     Attributes:
-        data_class: The data class that partners may receive copies of, including its subclasses.
+        data_class: The data class that partners may receive copies of. The entry also covers subclasses, except those
+            that have entries of their own.
         recipients: The members that may receive copies, or `["*"]` for all members.
-        approvals: The authority classes whose approval is required before a partner receives copies.
+        approvals: The authority classes whose approval is required before a partner receives copies. A different
+            person must approve for each class.
+        approvers: Additional members whose people may approve. By default, an approval counts only from the asset's
+            writer, from an owner other than the recipient, or from a member in the authority class's `issuers`.
         each_version: Whether people in the writing organization must approve each version before it is copied. This
             requires `approvals`, and the data must be stored with `GovernedFilesIOManager` or `comity.Files`.
     """
@@ -212,6 +216,7 @@ class ReleaseEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     data_class: ClassName
     recipients: Annotated[tuple[Recipient, ...], msgspec.Meta(min_length=1, max_length=MEMBERS_MAX)]
     approvals: Annotated[tuple[ClassName, ...], msgspec.Meta(max_length=STATE_ENTRIES_MAX)] = ()
+    approvers: Annotated[tuple[MemberId, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
     each_version: bool = False
 
 
@@ -348,6 +353,7 @@ EXPECTED_VALUE_HINTS: Final = {
         "a table that maps columns to classes (for an asset), or a list of column names (for a purpose)"
     ),
     "data_class": "a lowercase class name, such as health/released",
+    "approvers": "a list of member domains",
     "each_version": "true or false",
     "issuers": "a list of member domains",
     "name": "a lowercase name (purpose and table names may contain only letters, digits, and underscores)",

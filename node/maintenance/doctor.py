@@ -9,6 +9,7 @@ This module defines the order of the checks, which are implemented in these modu
 - `node/maintenance/doctor_machine.py`: clock, port, disk, store, and packages.
 - `node/maintenance/doctor_workers.py`: processes that run steps.
 - `node/maintenance/doctor_export_writers.py`: the workers that can write each export.
+- `node/maintenance/doctor_releases.py`: members that a class's own releases leave out.
 - `node/maintenance/doctor_web_ui.py`: the web UI behind a proxy.
 - `node/maintenance/doctor_node.py`: responses from a running node.
 - `node/maintenance/stored_data_findings.py`: inspections, and records that may no longer describe the stored data.
@@ -48,6 +49,7 @@ from comity.node.maintenance.doctor_findings import (
     build_skipped_finding,
     build_warning_finding,
 )
+from comity.node.maintenance.doctor_releases import check_narrower_releases
 from comity.node.maintenance.restores import check_restore
 from comity.node.maintenance.stored_data_findings import check_stored_data
 from comity.node.messages.commands import add_coalition_option
@@ -164,6 +166,7 @@ def _run_coalition_checks(
         *doctor_machine.CHECKS,
         *doctor_workers.CHECKS,
         check_export_writers,
+        check_narrower_releases,
         check_restore,
         doctor_web_ui.check_web_ui,
         doctor_web_ui.check_login_provider,

@@ -12,6 +12,7 @@ from comity.node.messages.escaping import quote_for_shell
 from comity.node.messages.pooled import PENDING_RESPONSE_HINT, suggest_rerunning_query
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.pooling.records import is_pooled_query_pattern, is_site_response_asset
+from comity.protocol.serialization.identifiers import get_member_id
 from comity.protocol.serialization.name_escaping import add_indefinite_article
 
 _PENDING_COPY_HINT: Final = (
@@ -156,14 +157,15 @@ def explain_missing_permissions(
         data = f"data classified as {name}" if name else "unclassified data"
         policy = f"the {coalition} policy" if coalition else "the policy"
         text = f"{policy} does not release {data} to {to}. To allow this, the members can add a `[[releases]]` entry"
+        text += " for that class" if name else ""
         yield CodedReason("copy_not_released", {**parameters, "data_class": name}, message=text)
     command = f"comity release approve {quote_for_shell(asset)} --to {quote_for_shell(member)}"
     command += f" --coalition {quote_for_shell(coalition)}" if coalition else ""
     for name in missing.approvals:
         how_often = " for each version" if name in missing.each_version else ""
         text = (
-            f"sending a copy to {to} requires approval from {add_indefinite_article(name)}{how_often}. To approve, run"
-            f" `{command} --key KEY --credential CREDENTIAL`"
+            f"sending a copy to {to} requires approval from {add_indefinite_article(name)}{how_often}. To approve,"
+            f" someone at {get_member_id(asset)} runs `{command} --key KEY --credential CREDENTIAL`"
         )
         yield CodedReason("copy_not_approved", {**parameters, "class": name}, message=text)
     for owner in missing.owners:

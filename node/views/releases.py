@@ -9,6 +9,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, cast
 
+from comity.attestation.policy.releases import is_listed_approver
 from comity.attestation.state_machines.releases import (
     MEMBER,
     ReleaseNeeds,
@@ -30,7 +31,7 @@ from comity.node.client.json_values import reason_to_json
 from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import resolve_effective_head
-from comity.node.derived_state.approvers import get_signer_name
+from comity.node.derived_state.approvers import get_signer_name, get_signing_credential
 from comity.node.derived_state.automation_credentials import get_default_environment
 from comity.node.derived_state.recipient_lists import find_exclusions
 from comity.node.derived_state.results import (
@@ -48,7 +49,7 @@ from comity.node.messages.pooled import PADDED_CONTENT_DESCRIPTIONS
 from comity.node.store.head_names import build_head_name
 from comity.node.store.queries import iter_heads_by_asset
 from comity.node.views.intents_and_decisions import build_intent_summary
-from comity.protocol.bodies.execution import Intent, MaterializationRecord
+from comity.protocol.bodies.execution import Intent, MaterializationRecord, Observation
 from comity.protocol.serialization.verified import VerifiedRecord
 
 if TYPE_CHECKING:
@@ -238,6 +239,8 @@ def _iter_approved_release_rows(
             # This approval applies to a single version.
             continue
         asset = names.get(agreement.header.subject[0], "")
+        if asset and _is_from_outsider(core, agreement, newest[asset]):
+            continue
         yield {
             "asset": asset,
             "to": str(agreement.body.parameters[MEMBER]),
@@ -248,6 +251,22 @@ def _iter_approved_release_rows(
             "data_classes": _get_data_classes(newest[asset]) if asset else [],
             "record": agreement.id.hex(),
         }
+
+
+def _is_from_outsider(
+    core: CoalitionCore, approval: VerifiedRecord[Observation], version: VerifiedRecord[MaterializationRecord]
+) -> bool:
+    """Check whether a person's release approval is ignored because of the organization that they belong to."""
+    credential = get_signing_credential(core, approval)
+    governance = core.record_set.get_governance()
+    if credential is None or governance is None:
+        return False
+    state = version.header.governance
+    owners = set(state.owners if state is not None else ()) - {approval.body.parameters.get(MEMBER)}
+    policies = (bundle.policy for bundle in governance.policies)
+    return approval.member not in (version.member, *owners) and not is_listed_approver(
+        policies, governance.taxonomy, credential.classes, approval.member
+    )
 
 
 def _iter_version_approval_rows(core: CoalitionCore) -> Iterator[ReleaseEntry]:

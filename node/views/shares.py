@@ -14,7 +14,7 @@ from functools import partial
 from itertools import chain
 from typing import Final
 
-from comity.attestation.policy.releases import EVERYBODY, get_release_terms_for_classes
+from comity.attestation.policy.releases import EVERYBODY, get_release_terms_for_classes, is_listed_approver
 from comity.attestation.state_machines.releases import (
     MEMBER,
     ReleaseNeeds,
@@ -260,12 +260,16 @@ def _predict_release_needs(core: CoalitionCore, asset: str, member: str) -> Rele
     """
     governance = require_governance(core)
     classes = sorted({rule.data_class for rule in governance.list_asset_rules(asset)})
-    terms = get_release_terms_for_classes((bundle.policy for bundle in governance.policies), classes, member)
+    policies = [bundle.policy for bundle in governance.policies]
+    terms = get_release_terms_for_classes(policies, classes, member)
     agreement_records = iter_valid_release_approvals(
         core.record_set, core.record_set.list_by_subject(compute_release_subject(asset)), core.clock.now()
     )
     is_approved = any(
-        record.body.parameters.get(MEMBER) in (member, EVERYBODY) for record in agreement_records
+        record.body.parameters.get(MEMBER) in (member, EVERYBODY)
+        for record in agreement_records
+        if record.member == core.identity.member
+        or is_listed_approver(policies, governance.taxonomy, terms.approvals, record.member)
     )
     approvals = terms.each_version if is_approved else terms.approvals
     return ReleaseNeeds(terms.withheld, approvals, each_version=terms.each_version)

@@ -263,12 +263,13 @@ class Release(CanonicalStruct, frozen=True):
     """A policy setting that specifies which members may receive copies of data of one class.
 
     Attributes:
-        data_class: the data class, which also covers its subclasses.
+        data_class: the data class, which also covers those of its subclasses that have no release of their own.
         recipients: the members that may receive copies, or `*` for every member.
-        approvals: the authority classes whose approval is required. Someone from each class must approve.
+        approvals: the authority classes whose approval is required. A different person must approve for each.
         each_version: whether each version must be approved separately.
         critical: the names of fields that a node must not ignore. A node that doesn't support one of them rejects the
             policy. `each_version` is listed here whenever it is true.
+        approvers: the members whose people may approve, in addition to the version's writer and owners.
     """
 
     data_class: ClassName
@@ -276,6 +277,7 @@ class Release(CanonicalStruct, frozen=True):
     approvals: Annotated[tuple[ClassName, ...], msgspec.Meta(max_length=STATE_ENTRIES_MAX)] = ()
     each_version: bool = False
     critical: tuple[ShortText, ...] = ()
+    approvers: Annotated[tuple[MemberId, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
 
     def __post_init__(self) -> None:
         if self.each_version and not self.approvals:

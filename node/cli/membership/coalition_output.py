@@ -342,6 +342,8 @@ def _format_release_recipients(release: Any) -> str:
 
 def _format_release_approvers(release: Any) -> str:
     approvers = ", ".join(release["approvals"]) or "-"
+    if "approvers" in release:
+        approvers += f", also from {', '.join(release['approvers'])}"
     return f"{approvers}, for each version" if "each_version" in release else approvers
 
 

@@ -144,9 +144,13 @@ def approve(
     """Allow a member to receive copies of an asset's existing and future versions.
 
     If the policy requires approval from someone with a certain authority class, that person runs this command
-    with --key and --credential. To approve on behalf of an organization that owns part of the data, omit
-    --key, so that the command signs with the organization key. An approval lasts until it expires or is
-    withdrawn. Copies that partners have already received are not removed at that point.
+    with --key and --credential. They must belong to the asset's writer or to another owner of the data, and
+    not to the recipient, unless the release's `approvers` or the class's `issuers` lists their organization.
+    Each required class needs a different person.
+
+    To approve on behalf of an organization that owns part of the data, omit --key, so that the command signs
+    with the organization key. An approval lasts until it expires or is withdrawn. Copies that partners have
+    already received are not removed at that point.
 
     If the policy sets `each_version` for the release, a person in the organization that wrote the asset must
     approve each version separately. By default, the command selects each partition's latest version that is
@@ -211,6 +215,8 @@ def _approve_all_versions(
             f" {', '.join(members)}, or '*' for all members. To release to a member of another coalition,"
             " first add that member to `[[releases]]` in the policy. '*' then includes that member too."
         )
+    if credential and to == identity.member != get_member_id(asset_id):
+        _require_listed_approver(signing, credential, asset_id, to)
     signed = sign_asset_release_approval(identity, asset_id, to, now() + days * DAY_S, now())
     causes_before = _fetch_release_status(signing, asset_id, to).causes if out is None else []
     result = signing.deliver(signed, out, publish=out is None)
@@ -244,6 +250,23 @@ def _approve_all_versions(
     show_lines(result, at.as_json, *lines)
     if problem:
         raise typer.Exit(NEGATIVE)
+
+
+def _require_listed_approver(signing: SigningContext, credential: str, asset: str, recipient: str) -> None:
+    """Refuse a recipient's approval of its own release, unless the coalition explicitly allows it."""
+    from comity.attestation.policy.releases import is_listed_approver
+    from comity.node.coalition.epoch_view import get_epoch_policies, get_epoch_taxonomy
+    from comity.node.signing.context import decode_credential_body
+
+    file = signing.read_coalition_file()
+    policies = get_epoch_policies(file, file.epochs[-1]).values()
+    taxonomy = get_epoch_taxonomy(file, file.epochs[-1])
+    classes = decode_credential_body(signing.load_credential(credential)).classes
+    if taxonomy is None or not is_listed_approver(policies, taxonomy, classes, recipient):
+        raise ConfigError(
+            f"{recipient} can't approve a release to itself, because the approval must come from the data's owner."
+            f" Ask someone at {get_member_id(asset)} to run this command with their own key and credential."
+        )
 
 
 def _describe_delivery(signing: SigningContext, asset: str, to: str) -> str:
@@ -518,13 +541,14 @@ def _explain_ineffective_approval(
             f"the credential for {body.subject} does not allow approvals. Issue a new one with --action"
             " approve"
         )
-    if body.subject_kind != "person" and status.each_version:
-        return f"only a person can approve an individual version, and {body.subject} is not a person"
+    if body.subject_kind != "person":
+        return f"only a person can approve a release, and {body.subject} is not a person"
     if not any(matches_pattern(pattern, asset) for pattern in body.assets):
         return f"the credential for {body.subject} does not cover {asset}"
     return (
         f"the release requires approval from {required_approver}. The credential for {body.subject} is for a different"
-        " class, environment, purpose, or coalition, or its holder produced this version"
+        " class, environment, purpose, or coalition, or its holder produced this version, has already approved in"
+        " another role, or doesn't belong to an owner of the data"
     )
 
 

@@ -22,10 +22,12 @@ from api_calls import (
 )
 from comity.attestation.state_machines.releases import sign_asset_release_approval
 from comity.node.client import InvalidRequestError, NodeClient, NotFoundError, ReleaseRequest, ReleaseResponse
+from comity.node.clock import SystemClock
 from comity.node.coalition.coalition_file import read_coalition_file
 from comity.node.coalition.epoch_view import summarize_epoch
+from comity.node.maintenance.doctor import run_doctor
 from comity.node.signing.context import now
-from comity.protocol.bodies.governance import Release
+from comity.protocol.bodies.governance import AssetRule, Release
 from comity.protocol.exchange.sidecar import decode_sidecar
 from command_line import run_comity
 from in_process_nodes import (
@@ -254,3 +256,47 @@ async def test_ineffective_release_approval_explains_why(temp_dir: Path) -> None
                 f"no effect: the release requires approval from someone in the authority class {OFFICER}"
             )
             assert (problem in output) is (status == 1)
+
+
+async def test_recipient_cannot_approve_its_own_release(temp_dir: Path) -> None:
+    policy = build_policy_body(releases=(Release("plain", (INSTITUTE,), (OFFICER,)),))
+    async with run_connected_nodes(create_coalition(temp_dir, (NORTH, INSTITUTE), policy=policy)) as nodes:
+        north = nodes[NORTH]
+        institute = nodes[INSTITUTE]
+        await publish_automation_credential(north)
+        version_id = await create_version(north, "plain/a")
+        keys = {member: temp_dir / f"{member}.pem" for member in nodes}
+        credentials = {
+            member: await create_approver(nodes[member], keys[member], OFFICER) for member in nodes
+        }
+
+        def run_printed_fix(message: str, member: str, status: int) -> None:
+            command = message.split("`")[1].replace("KEY", str(keys[member]))
+            words = command.replace("CREDENTIAL", credentials[member]).split()
+            run_comity(*words[1:], "--home", nodes[member].home.path, status=status)
+
+        (cause,) = (await check_release(north, version_id, INSTITUTE)).causes
+        await trio.to_thread.run_sync(run_printed_fix, cause.message, INSTITUTE, 2)
+        # An earlier release of the command signs the approval anyway.
+        signing = create_signing_context(institute.home)
+        credential = await trio.to_thread.run_sync(signing.load_credential, credentials[INSTITUTE])
+        officer = signing.load_holder_identity(keys[INSTITUTE], credential)
+        await submit_record(north, credential)
+        approval = sign_asset_release_approval(officer, f"{NORTH}/plain/a", INSTITUTE, now() + 600, now())
+        await submit_record(north, approval)
+        assert not (await check_release(north, version_id, INSTITUTE)).allowed
+        rows = json.loads(await run_command(north, "release", "list", "--json"))
+        assert [row["state"] for row in rows] == ["waiting"]
+        await trio.to_thread.run_sync(run_printed_fix, cause.message, NORTH, 0)
+        assert (await check_release(north, version_id, INSTITUTE)).allowed
+
+
+def test_doctor_lists_members_that_a_narrow_release_leaves_out(temp_dir: Path) -> None:
+    policy = build_policy_body(
+        assets=(AssetRule(f"{NORTH}/cards", "out/cards"), AssetRule("*/**", "out")),
+        releases=(Release("out/cards", (INSTITUTE,)), Release("out", ("*",))),
+    )
+    home = create_coalition(temp_dir, (NORTH, SOUTH, INSTITUTE), policy=policy)[NORTH]
+    (finding,) = (row for row in run_doctor(home, SystemClock(), {}) if row.about.startswith("out"))
+    assert (finding.about, finding.verdict) == ("out/cards", "warning")
+    assert [member for member in (NORTH, SOUTH, INSTITUTE) if member in finding.sentence] == [SOUTH]

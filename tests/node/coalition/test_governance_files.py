@@ -57,7 +57,7 @@ data_class = "health"
 recipients = ["institute.example", "clinic-south.example"]
 approvals = ["data-protection-oficer"]
 [[releases]]
-data_class = "health/lab"
+data_class = "health"
 recipients = ["clinic-south.example"]
 [[releases]]
 data_class = "relased"
