@@ -189,6 +189,7 @@ SCHEMA_TABLES = """
     Recognition: coalition:digest epoch_number:natural epoch:digest name:short made:time tier?:tier
         classes?:classes{0-1024} not_after?:time
     Release: data_class:class recipients:recipient[1-13] approvals?:class[0-32] each_version?:boolean
+        approvers?:member[0-13]
     AssetRule: pattern:pattern data_class:class columns?:ColumnClass[0-10000] rows_by?:short
         unbound?:boolean bound?:boolean column_classes?:ColumnClass[0-10000] export?:Export
     Export: any_column:boolean columns?:column[0-10000] plain?:column[0-10000] personal?:column[0-10000]
