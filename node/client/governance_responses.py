@@ -267,6 +267,21 @@ class CredentialState(TypedDict):
     """When another credential replaced this one. 0 if none has."""
 
 
+class CertificationEntry(TypedDict):
+    """A member's statement that another member's credential has an authority class."""
+
+    record: str
+    """The ID of the certification."""
+    member: str
+    """The organization that signed it."""
+    authority_class: str
+    """The certified class."""
+    not_after: int
+    """When the certification expires."""
+    counts: bool
+    """Whether voters accept it. They don't if, for example, the class is no longer reserved to the signer."""
+
+
 class CredentialEntry(CredentialTerms, CredentialState):
     """A summary of a credential."""
 
@@ -278,6 +293,8 @@ class CredentialEntry(CredentialTerms, CredentialState):
     """The ID of the credential that this one was delegated from. Empty for the first in a chain."""
     classes_unknown: list[str]
     """Classes that the coalition does not define."""
+    certifications: NotRequired[list[CertificationEntry]]
+    """Other members' certifications of the credential that this node has, unless they are expired or revoked."""
 
 
 class RevokedRecord(TypedDict):
