@@ -7,6 +7,8 @@ all of the following are true:
 - The approver and the requester are different, and neither is in the other's chain of delegation.
 - The approval was given for this intent.
 
+From the seventh edition on, `step_signers.py` decides which of the valid approvals each policy sees.
+
 Spec: docs/spec/decision.md section 2.
 """
 
@@ -67,6 +69,26 @@ def evaluate_approvals(
             # Report only one finding per member, no matter how many invalid approvals the member sent.
             notes.setdefault(record.member, Finding(OutcomeKind.EXECUTE, cause))
     return frozenset(classes), tuple(notes[member] for member in sorted(notes))
+
+
+def list_approvers(
+    intent: VerifiedRecord[Intent],
+    requester: CredentialChain | None,
+    dependency_records: DependencyRecords,
+    epoch: EpochState,
+    taxonomy: Taxonomy,
+    t: int,
+) -> tuple[CredentialChain, ...]:
+    """Return the credential chains of an intent's valid approvals, in the order of the approvals' IDs."""
+    if requester is None:
+        return ()
+    records = filter_by_body_type(Observation, map(dependency_records.get, sorted(dependency_records)))
+    chains = (
+        _validate_approval(record, intent, requester, dependency_records, epoch, taxonomy, t)
+        for record in records
+        if record.body.claim == "approval"
+    )
+    return tuple(chain for chain in chains if isinstance(chain, CredentialChain))
 
 
 def _validate_approval(

@@ -22,6 +22,7 @@ from comity.attestation.evaluation.evaluation_context import (
 )
 from comity.attestation.evaluation.inherited_classes import InheritedClasses
 from comity.attestation.evaluation.owners import SourceVersion
+from comity.attestation.evaluation.step_signers import StepSigners, evaluate_with_signers
 from comity.attestation.evaluation.weighting import FULL_WEIGHT
 from comity.attestation.policy.engine import (
     CodeFacts,
@@ -29,7 +30,6 @@ from comity.attestation.policy.engine import (
     ContextFacts,
     PolicyFault,
     PolicyRequest,
-    evaluate_rules,
 )
 from comity.attestation.policy.rules import compile_rules
 from comity.protocol.bodies.execution import PartitionGroup
@@ -60,6 +60,7 @@ class PartitionGroupFacts:
     inherited_classes: InheritedClasses
     code: CodeFacts
     vouched: bool = False
+    signers: StepSigners | None = None
 
     def compute_data_classes(self) -> tuple[str, ...]:
         """Return the data classes that policies assign to the output, or its inputs' classes if none are assigned."""
@@ -84,7 +85,10 @@ def evaluate_policies(request: PartitionGroupFacts) -> tuple[PolicyTrace, ...] |
     traces: list[PolicyTrace] = []
     bundles = request.context.governance.policies
     for bundle in bundles:
-        outcome = evaluate_rules(bundle.rules, build_policy_request(bundle, request))
+        policy_request = build_policy_request(bundle, request)
+        outcome = evaluate_with_signers(
+            bundle.rules, policy_request, request.context, request.signers, request.inputs
+        )
         if isinstance(outcome, PolicyFault):
             return EvaluationFault("policy_fault", outcome.code)
         traces.append(PolicyTrace(bundle=bundle.digest, outcome=outcome))
@@ -101,8 +105,9 @@ def evaluate_policies(request: PartitionGroupFacts) -> tuple[PolicyTrace, ...] |
             # These rules compiled when the policy was admitted, but with an earlier version of the engine.
             return EvaluationFault("policy_fault", f"the owner policy of {owner} does not compile")
         # Export settings never override an owner's rule.
-        outcome = evaluate_rules(
-            rules, replace(build_policy_request(classifying_bundle, request), export=None)
+        policy_request = replace(build_policy_request(classifying_bundle, request), export=None)
+        outcome = evaluate_with_signers(
+            rules, policy_request, request.context, request.signers, request.inputs, owner
         )
         if isinstance(outcome, PolicyFault):
             return EvaluationFault("policy_fault", f"{outcome.code} in the owner policy of {owner}")

@@ -32,6 +32,7 @@ from comity.node.derived_state.revocations import (
     compute_replacement_times,
     get_revocation_status,
 )
+from comity.node.derived_state.signer_owners import find_approver_problem
 from comity.node.messages.reason_text import INVALID_RECORD_REASONS, format_cause
 from comity.node.store.queries import find_subject_records_per_member
 from comity.protocol.bodies.execution import Intent, Observation
@@ -286,6 +287,8 @@ def _validate_approver_chain(
     chain = verify_approver_chain(
         credential, intent, requester, unrevoked_links, governance.epoch, governance.taxonomy, t
     )
+    if isinstance(chain, CredentialChain):
+        return find_approver_problem(core, intent, chain) or chain
     return chain.cause if isinstance(chain, Finding) else chain
 
 
@@ -301,7 +304,7 @@ def _format_ineligibility_message(
         return format_cause(reason.code, reason.parameters) or reason.code
     code = reason.code if isinstance(reason, Cause) else reason
     values = {"classes": " or ".join(record.body.classes), "standing": get_intent_status(core, intent)}
-    return _REASON_MESSAGES[code].format_map(values)
+    return (INVALID_RECORD_REASONS | _REASON_MESSAGES)[code].format_map(values)
 
 
 # Existing approvals

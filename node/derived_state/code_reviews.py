@@ -39,6 +39,7 @@ from comity.node.derived_state.approvers import expand_authority_classes, summar
 from comity.node.derived_state.assets import format_local_asset_name
 from comity.node.derived_state.intent_status import find_own_vote, is_intent_open
 from comity.node.derived_state.revocations import get_revocation_status
+from comity.node.derived_state.signer_owners import is_outsider
 from comity.node.messages.coded_reasons import convert_need_to_reason
 from comity.node.messages.escaping import quote_if_needed
 from comity.node.messages.reason_text import format_cause, format_remedy
@@ -277,6 +278,9 @@ class CodeReviewState:
         fits = satisfies_review_need(
             self.core, chain.links[0].member, chain.classes, need, by_person=is_person(chain)
         )
+        # A rule that requires a review from a specific member sees that member's review regardless.
+        if fits and self.intent is not None and "class" in need.parameters:
+            fits = not is_outsider(self.core, self.intent, chain, "code_reviews")
         return fits and not self.explain_invalid_statement(chain)
 
     def _is_matching_review(self, row: CodeStatement, need: CodedReason | None) -> bool:

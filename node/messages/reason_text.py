@@ -41,7 +41,10 @@ STATUS_DESCRIPTIONS: Final = {
 INVALID_RECORD_REASONS: Final = {
     "another_intent": "it is for a different intent",
     "expired": "it has expired",
+    "not_a_person": "only a person can approve, and the credential is an agent's or a job's, or was delegated by one",
     "not_an_approval": "it was not signed with a person's own key and credential",
+    "not_an_owner": "the step reads another member's data, so someone in that organization must approve it",
+    "one_role": "one person fills only one role, so someone else must approve for the other",
     "own_intent": "it was signed by the requester or by someone in the requester's delegation chain",
     "revoked": "it was revoked",
     "rivalled": "its author signed a conflicting record with the same serial number",
