@@ -74,6 +74,7 @@ nav:
       - Keys and credentials: access.md
       - Approvals: approvals.md
       - Code reviews: code-review.md
+      - Certified operators: certified-operators.md
       - AI agents: agents.md
   - Audit:
       - Verify a report: verify.md

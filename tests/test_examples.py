@@ -41,6 +41,7 @@ def run_example(name):
     assert result.returncode == 0, result.stdout + result.stderr
     work = Path(result.stdout.split()[-1])
     assert (work / "run.sh").is_file()
+    (work / "transcript").write_text(result.stderr)
     try:
         yield work, result.stdout
         assert list(work.rglob("*.sock")) == [], "a node is still running"
@@ -89,6 +90,22 @@ def test_partners_example_sends_no_pii_to_the_institute():
 
 
 @pytest.mark.slow
+def test_certified_operator_example_runs_the_guide_and_leaves_no_rows_at_the_lab():
+    with run_example("certified-operator") as (work, _):
+        report = pd.read_parquet(work / "lab/data/report.parquet")
+        assert report.to_dict("list") == {"merchant": ["bakery", "garage"], "amount": [20, 600]}
+        files = [path for path in work.rglob("*") if path.is_file()]
+        assert [path for path in files if b"tok_8f31c2" in path.read_bytes()] == [work / "bank/cards.csv"]
+
+        # The script ran each of the guide's commands, apart from the IDs in them.
+        transcript = (work / "transcript").read_text().replace(" --json", "")
+        guide = (ROOT / "docs/certified-operators.md").read_text().replace("\\\n    ", "")
+        commands = re.findall(r"^\w+\$ .*", re.sub("OPERATOR|REVIEWER", "ID", guide), re.MULTILINE)
+        assert commands
+        assert set(commands) <= set(re.sub("[0-9a-f]{64}", "ID", transcript).splitlines())
+
+
+@pytest.mark.slow
 def test_pooled_query_example_matches_source_data_and_suppresses_small_group():
     days = [
         int(row["days"])
@@ -105,6 +122,10 @@ def test_pooled_query_example_matches_source_data_and_suppresses_small_group():
 @pytest.mark.parametrize(
     ("file", "page"),
     [
+        ("certified-operator/lab/spending.py", "certified-operators.md"),
+        ("certified-operator/study.cedar", "certified-operators.md"),
+        ("certified-operator/study.toml", "certified-operators.md"),
+        ("certified-operator/taxonomy.toml", "certified-operators.md"),
         ("dagster/definitions.py", "quickstart.md"),
         ("dbt/clinic/models/partner_export.sql", "dbt.md"),
         ("dbt/clinic/seeds/schema.yml", "dbt.md"),

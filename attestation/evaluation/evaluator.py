@@ -574,13 +574,17 @@ def _check_trust_downgrades(
 ) -> Iterator[Finding]:
     """Yield a deferral if data would flow to a lower trust tier without its owners' permission.
 
-    A deferral is skipped if a dry run assumes that the owner has given permission.
+    A deferral is skipped if a dry run assumes that the owner has given permission. From edition 7, a single-member
+    coalition also skips it for a partner, which can sign a transition only in the coalition that they share.
     """
+    governance = facts.context.governance
+    skips_partners = governance.edition >= Edition.SEVENTH and governance.epoch.has_single_member
     for finding in find_trust_downgrades(facts.appraisal.tier, group.asset, read_sources, transitions):
         is_assumed = any(
             need.parameters.get("member") in facts.context.assumed_needs.trust for need in finding.needs
         )
-        if not is_assumed:
+        owners = tuple(str(need.parameters["member"]) for need in finding.needs)
+        if not is_assumed and (not skips_partners or filter_to_member_owners(governance, owners)):
             yield finding
 
 
@@ -848,7 +852,7 @@ def _compute_weight(
     weights = (bundle.policy.observation_weight for bundle in context.governance.policies)
     configured_weights = [weight for weight in weights if weight]
     is_strict = context.governance.edition >= Edition.SEVENTH or context.uses_newest_weights
-    owners = {owner for source in sources for owner in source.state.owners}
+    partners = {owner for source in sources for owner in source.state.owners} - {context.intent.member}
     return compute_intent_weight(
         facts.chain,
         context.governance.taxonomy,
@@ -858,7 +862,7 @@ def _compute_weight(
         subjects,
         min(configured_weights, default=0),
         continued_since=context.vote_request.body.t - CONTINUITY_AGE_S if is_strict else None,
-        ignores_own_claims=is_strict and bool(owners - {context.intent.member}),
+        ignores_own_claims=is_strict and bool(filter_to_member_owners(context.governance, tuple(partners))),
     )
 
 

@@ -7,7 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from comity.attestation.evaluation.claimed_weight import explain_claimed_weight
 from comity.attestation.evaluation.tally import find_decisive_double_voters, find_permit_problem
+from comity.attestation.state_machines.evaluation_context import build_evaluation_context
 from comity.attestation.state_machines.stricter_policies import list_owners_with_new_rules
 from comity.node.access_checks.list_trust import find_stale_record_error
 from comity.node.access_checks.request import AccessKind, AccessRequest, CoalitionPermit, UnmetCondition
@@ -20,6 +22,8 @@ from comity.node.derived_state.permit_use import is_permit_invalidated
 from comity.node.derived_state.unconfirmed_restore import build_unconfirmed_restore_error
 from comity.node.messages.coded_reasons import convert_cause_to_reason
 from comity.protocol.bodies.execution import MaterializationRecord, Start, Vote, VoteRequest
+from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.decision_inputs.record_dependencies import collect_request_dependencies
 
 
 def _build_expired_permit_condition(core: CoalitionCore, reason: str) -> UnmetCondition:
@@ -76,7 +80,7 @@ def check_permit_certificate(request: AccessRequest[AccessKind]) -> Iterator[Unm
     """Yield an unmet condition if a permit's votes don't justify the permit, or if a supporting record is missing.
 
     Every record that the permit relies on must be present. Otherwise, a partner could get access by leaving out a
-    record that has been revoked.
+    record that has been revoked. Before edition 7, the step must also have enough weight without its own claims.
     """
     for core, intent, permit in request.permits:
         record_set = core.record_set
@@ -90,6 +94,11 @@ def check_permit_certificate(request: AccessRequest[AccessKind]) -> Iterator[Unm
             yield UnmetCondition(
                 CodedReason("key_refused", message="records that the permit depends on are missing"), core
             )
+        elif (governance := record_set.get_governance()) is not None and governance.edition < Edition.SEVENTH:
+            dependencies, _ = collect_request_dependencies(vote_request.body, intent, record_set.get)
+            context = build_evaluation_context(governance, record_set, intent, vote_request, dependencies)
+            if text := explain_claimed_weight(context, core.identity.member):
+                yield UnmetCondition(CodedReason("key_refused", message=text), core)
 
 
 def check_no_adverse_records(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:

@@ -1,0 +1,102 @@
+"""Tests `comity credential certify`, and how an owner's node treats a partner's own claims of weight."""
+
+from __future__ import annotations
+
+import pandas as pd
+import pytest
+
+from card_study import STUDY, CardStudy
+from comity.protocol.decision_inputs.editions import Edition
+from study_coalitions import BASE, use_founding_edition, wait_until_truthy
+
+pytestmark = pytest.mark.slow
+
+
+def list_codes(error):
+    return {cause.code for cause in error.causes}
+
+
+def list_certified_classes(study, member):
+    (row,) = (
+        row
+        for row in member.reader("study").list_credentials()
+        if row["credential"] == study.operator.credential
+    )
+    return [entry["authority_class"] for entry in row.get("certifications", ()) if entry["counts"]]
+
+
+def test_operator_reads_only_while_certified(study_harness):
+    study = CardStudy(study_harness)
+    study.check()
+    study.review()
+    assert list_codes(study.read_as_operator()) == {"not_certified"}
+    study.auditor.comity("credential", "certify", study.operator.credential, "--class", "certified", status=2)
+    study.certify("--revoke", status=2)
+
+    # The lab receives the certifications although it is offline when they are signed.
+    study.lab.stop()
+    study.certify()
+    study.certify("--days", 5)
+    study_harness.restart(study.bank)
+    study_harness.start(study.lab)
+    for member in (study.lab, study.bank):
+        study_harness.wait_until_connected(member, "study")
+    wait_until_truthy(lambda: list_certified_classes(study, study.lab))
+    assert list_codes(study.run_script()) == {"not_certified"}, "the node's own credential isn't certified"
+    assert not study.list_releases()
+    assert study.read_as_operator() is None
+    assert pd.read_parquet(study.project / "data/spending.parquet").amount.tolist() == [20, 600]
+
+    assert len(study.certify("--revoke")["revocations"]) == 2
+    assert list_certified_classes(study, study.bank) == []
+    assert list_codes(study.read_as_operator()) == {"not_certified"}
+
+
+def issue_heavier_credential(study):
+    """Give the lab's node a credential that succeeds its first one, which raises its claimed weight to 676,000."""
+    rows = study.lab.reader("study").list_credentials()
+    (first,) = (
+        row for row in rows if row["member"] == study.lab.name and row["subject_kind"] == "automation"
+    )
+    holder = (
+        "--kind",
+        "automation",
+        "--node-key",
+        "--subject",
+        "automation/dagster",
+        "--class",
+        "data-steward",
+    )
+    study.lab.comity("credential", "issue", *holder, "--previous", first["credential"], "--yes", *STUDY)
+
+
+def create_weighted_study(harness):
+    """Create the study with an owner policy of the bank that requires a weight of 650,000."""
+    study = CardStudy(harness, rules=BASE)
+    rules = harness.directory / "owner.cedar"
+    rules.write_text(
+        f'{BASE}@id("weight") @mode("defer") @reason("too_light") @needs("corroboration(weight=650000)")\n'
+        'forbid(principal, action == Action::"materialize", resource is Asset) when { context.weight < 650000 };'
+    )
+    issue_heavier_credential(study)
+    return study, ("owner-policy", "publish", "--rules", rules, "--consent")
+
+
+def test_deferral_gives_the_weight_and_a_certification_raises_it(study_harness):
+    study, publish = create_weighted_study(study_harness)
+    study.bank.comity(*publish, "*=live")
+    (need,) = study.run_script().answer.needs
+    assert need.code == "corroboration"
+    assert " 0 ppm" in need.message
+    study.certify()
+    assert study.read_as_operator() is None
+
+
+@pytest.mark.parametrize("consent", ["*=live", "*=standing:9"])
+def test_owner_sends_nothing_for_claimed_weight_under_edition_6(study_harness, consent):
+    with use_founding_edition(Edition.SIXTH):
+        study, publish = create_weighted_study(study_harness)
+    study.bank.comity(*publish, consent)
+    assert study.run_script() is not None
+    assert not study.list_releases()
+    assert "comity coalition upgrade" in str(study.certify(status=2))
