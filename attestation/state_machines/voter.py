@@ -21,6 +21,7 @@ Invariants:
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Callable
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 from typing import TypeAlias
@@ -114,11 +115,20 @@ class Voter:
         started: when this process started, in whole seconds.
         sync_first: whether the voter must sync other members' records before voting (see `mark_synced`), so that it
             knows the records that were written while it was offline.
+        has_outdated_input: checks whether an intent reads data that this organization no longer shares. The voter then
+            abstains instead of supporting the intent.
     """
 
     def __init__(
-        self, identity: SigningIdentity, record_set: RecordSet, started: int, *, sync_first: bool = False
+        self,
+        identity: SigningIdentity,
+        record_set: RecordSet,
+        started: int,
+        *,
+        sync_first: bool = False,
+        has_outdated_input: Callable[[VerifiedRecord[Intent]], bool] = lambda _: False,
     ) -> None:
+        self._has_outdated_input = has_outdated_input
         self._identity = identity
         self._record_set = record_set
         self._started = started
@@ -191,6 +201,7 @@ class Voter:
         - The timestamp is far from the node's clock.
         - The request wasn't signed by the member that created the intent.
         - The node can't evaluate the request.
+        - The vote would support a step that reads data that this organization no longer shares.
         - The node has just started, and so may have lost a vote or missed a revocation.
         """
         body = vote_request.body
@@ -250,6 +261,11 @@ class Voter:
         evaluation = evaluate_vote_request(context)
         if isinstance(evaluation, EvaluationFault):
             return (SendDecline(vote_request.id, evaluation.code, evaluation.detail),)
+        is_supported = any(
+            group.outcome.mode.rank >= OutcomeKind.RESTRICT.rank for group in evaluation.classes
+        )
+        if is_supported and self._has_outdated_input(context.intent):
+            return (SendDecline(vote_request.id, "copy_outdated"),)
         return self._sign_vote(context, evaluation)
 
     def _evict_old_votes(self, now: int) -> None:

@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
+from comity.attestation.state_machines.invalidation import is_version_out_of_date
 from comity.node.agents import tables as catalogue
 from comity.node.agents.delegations import Agent
 from comity.node.agents.tables import QueryTable
@@ -39,7 +40,8 @@ def require_readable_sources(
 ) -> None:
     """Check that reading a draft gives an agent nothing that its own reads of the draft's sources wouldn't.
 
-    Nothing is checked for a table that no agent wrote. `request` provides the purpose and the credential.
+    Nothing is checked for a table that no agent wrote, or that is out of date and therefore can't be read anyway.
+    `request` provides the purpose and the credential.
 
     Raises:
         `RequestRefusedError`: with the code `source_restricted`.
@@ -51,7 +53,10 @@ def require_readable_sources(
                 hint = "Write the table again with `make`."
                 raise _build_refusal(agent, table, "a table whose records this node no longer has", hint)
             pairs_by_source[source.version.body.asset] |= source.select_pairs(require_governance(source.core))
-    if not pairs_by_source:
+    if not pairs_by_source or any(
+        is_version_out_of_date(core.record_set, version.id, core.clock.now())
+        for core, version in table.list_records()
+    ):
         return
     if not all(map(agent.can_read, pairs_by_source)):
         hint = "A person can grant access to its sources with `comity credential issue --read PATTERN`."

@@ -20,6 +20,7 @@ from comity.attestation.evaluation.inherited_classes import (
     get_listed_column_classes,
     pack_column_classes,
 )
+from comity.attestation.state_machines.releases import find_copy_record_id
 from comity.node.agents.delegations import Agent
 from comity.node.agents.upstream_classes import collect_upstream_classes
 from comity.node.client.agent_schemas import JOB
@@ -36,6 +37,7 @@ from comity.node.client.step_schemas import (
 )
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import list_effective_heads
+from comity.node.core.partner_listings import index_share_terms
 from comity.node.derived_state.assets import (
     format_local_asset_name,
     is_asset_governed,
@@ -44,6 +46,7 @@ from comity.node.derived_state.assets import (
 )
 from comity.node.derived_state.relations import find_dataset_location, find_version_relation
 from comity.node.derived_state.step_responses import convert_obligation_for_step
+from comity.node.derived_state.versions import list_records_across_coalitions
 from comity.node.intents.drafting.deciding_coalitions import InputVersion, find_latest_input_version
 from comity.node.node_dir.data_keys import derive_data_key, ensure_data_secret
 from comity.node.node_dir.node_directory import NodeDirectory
@@ -274,6 +277,10 @@ def require_extractable_table(core: CoalitionCore, table: QueryTable) -> None:
             "its coalition uses an older protocol edition that does not support query extracts. Upgrade it"
             " with `comity coalition upgrade`"
         ): any(core.record_set.edition < Edition.THIRD for core in table.get_coalition_cores()),
+        (
+            "a partner shares it through its node, and agents can't download shared tables. Materialize a copy with a"
+            " pipeline step, and query that copy"
+        ): _is_only_downloadable(core, table),
         "it has no content hash, so its content cannot be verified": any(
             c.bound_by == "nothing" for c in contents
         ),
@@ -283,6 +290,20 @@ def require_extractable_table(core: CoalitionCore, table: QueryTable) -> None:
     }
     if problem := next((message for message, applies in problems.items() if applies), ""):
         raise RequestRefusedError("table_unusable", f"{name} cannot be queried because {problem}.")
+
+
+def _is_only_downloadable(core: CoalitionCore, table: QueryTable) -> bool:
+    """Check whether a partner shares a table through its node, and hasn't also copied it to an exchange."""
+    if table.asset not in index_share_terms(other.partner_shares for other in core.coalitions):
+        return False
+    member = core.identity.member
+    return not all(
+        any(
+            find_copy_record_id(holder.record_set, record, member, in_exchange=True)
+            for holder, record in list_records_across_coalitions(*version)
+        )
+        for version in table.list_records()
+    )
 
 
 def list_readable_assets(agent: Agent) -> list[str]:

@@ -208,7 +208,9 @@ async def list_served_assets(at: NodeContextParam, body: ServedAssetsRequest) ->
 async def fetch_file_range(at: NodeContextParam, body: FetchRangeRequest) -> Response:
     """Fetch a byte range of a step's input files, exactly as their writer sends it (docs/spec/sharing.md)."""
     await at.authorize_request(parse_hex_id(body.intent, "intent"))
-    held_permit, writer, range_request = await at.service.call(fetches.build_file_request, at.core, body)
+    held_permit, writer, range_request = await at.service.call(
+        fetches.build_file_request, at.core, at.dependencies.home, body
+    )
     service = at.service.get_service_for_core(held_permit.core)
     store_terms = partial(_store_share_terms, at.with_core(held_permit.core), range_request.permit)
     response = await _fetch_range_from_writer(service, writer, range_request, store_terms)

@@ -50,6 +50,8 @@ _COLOR_ALIASES: Final = {
     "failed": "declined",
     "discarded": "withdrawn",
     "never reported": "defer",
+    "served": "approved",
+    "key_sent": "copied",
     "": "voted",
 }
 """Maps an outcome or a status to the outcome whose color it shares."""

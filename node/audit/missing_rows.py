@@ -20,6 +20,7 @@ from comity.node.audit.log_files import (
     read_record_headers,
 )
 from comity.node.audit.log_verdict import LogVerdict
+from comity.node.audit.row_keys import is_key_delivery
 from comity.node.audit.row_sources import WRITER_ONLY_CLAIMS, is_approval_or_decline, is_copy_observation
 from comity.node.audit.rows import STATUS_FORMAT, ReportRow
 from comity.node.audit.statement import ReportStatement
@@ -135,6 +136,9 @@ class _MissingRowFinder:
         if observation is None:
             description = wording("finding.body_missing", record=description, file=OBSERVATIONS_FILE)
             self._require_row(f"body {record.hex()}", description)
+        elif header.kind == "share_release":
+            if is_key_delivery(observation, self._audit.member, self._audit.v):
+                self._require_row(record.hex(), description)
         elif is_approval_or_decline(observation):
             if any(self._has_row(f"request {subject.hex()}") for subject in header.subject):
                 self._require_row(record.hex(), description)

@@ -13,6 +13,7 @@ from comity.node.audit.rows import (
     DELIVERY_OUTCOME,
     OUTCOMES,
     RETURNED_COLUMNS_FORMAT,
+    SERVED_STATUS,
     STATUS_FORMAT,
     STATUSES,
     ReportRow,
@@ -77,7 +78,9 @@ class RowTally:
         self.with_findings += bool(row.found_since)
         self.unconfirmed_deliveries += row.delivery == DELIVERY_NOT_CONFIRMED
         has_events = row.approved_by or row.declined_by or row.taken_back or row.found_since
-        is_notable = has_events or row.stops or row.status == "partly written" or row.delivery
+        is_notable = (
+            has_events or row.stops or row.status in ("partly written", SERVED_STATUS) or row.delivery
+        )
         candidates = self._display_candidates[row.outcome in _ROUTINE_OUTCOMES and not is_notable]
         if len(candidates) < DISPLAYED_ROWS_MAX:
             candidates.append(row)

@@ -5,7 +5,7 @@ Spec: docs/spec/report.md sections 4.4 and 4.5.
 
 from __future__ import annotations
 
-from comity.node.audit.rows import DELIVERY_OUTCOME, ReportRow
+from comity.node.audit.rows import DELIVERY_OUTCOME, KEY_OUTCOME, SERVED_STATUS, ReportRow
 from comity.node.audit.wording import Wording
 from comity.node.derived_state.disclosure_rules import How, get_basis
 from comity.node.store.history import StoredRecord
@@ -43,6 +43,10 @@ def _classify_row(row: ReportRow, member: str) -> How | None:
         return "copy" if is_own else "forward"
     if is_own and row.outcome == DELIVERY_OUTCOME:
         return "delivery"
+    if row.outcome == KEY_OUTCOME:
+        return "key"
+    if row.status == SERVED_STATUS and member in row.owners:
+        return "agent"
     if is_written and row.classes_left:
         return "export"
     return "use" if is_written and not is_own and member in row.owners else None

@@ -19,6 +19,7 @@ from comity.attestation.state_machines.releases import (
 )
 from comity.node.audit.adverse_records import ADVERSE_RECORD_KINDS, RelatedRecordLookup
 from comity.node.audit.past_governance import GovernanceHistory, RecordFinder
+from comity.node.audit.row_keys import collect_key_records, is_key_delivery
 from comity.node.audit.rows import DELIVERY_FORMAT
 from comity.node.audit.rows_from_records import COPY_EVENT_OUTCOMES, RowSource, get_observed_version_id
 from comity.node.client.result_preview_schemas import PREVIEW_CLAIM
@@ -241,8 +242,8 @@ def iter_row_sources(
 ) -> Iterator[RowSource]:
     """Yield each record in `candidates` that an audit report should list, together with its related records.
 
-    Reports list intents, and events that concern copies of a version, such as releases and deletions. An intent is
-    listed if it was created, voted on, approved, declined, executed, or stopped during the reporting period.
+    Reports list intents, deliveries of keys, and events that concern copies of a version, such as deletions. An intent
+    is listed if it was created, voted on, approved, declined, executed, or stopped during the reporting period.
     """
     newest = {
         compute_release_subject(asset): version for asset, version in store.read_latest_versions().items()
@@ -265,6 +266,8 @@ def iter_row_sources(
                 elif root.body.claim == RECIPIENT_CLAIM:
                     row_source.details = store.read_recipient_change(root)
                 yield row_source
+        elif is_key_delivery(root, history.member, history.format_version):
+            yield RowSource(root, collect_key_records(root, store.find))
         elif root.header.kind == "intent":
             row_source = collect_intent_records(root, store.find_by_subject, find_adverse, store.find)
             if root.header.at >= since or any(

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from comity.node.audit.past_governance import GovernanceHistory
-from comity.node.audit.rows import STOP_STATUSES, ReportRow, Strings, format_truncated_list
+from comity.node.audit.rows import SERVED_STATUS, STOP_STATUSES, ReportRow, Strings, format_truncated_list
 from comity.node.audit.wording import Wording
 from comity.node.store.history import StoredRecord
 from comity.protocol.bodies.execution import PartitionGroup, Start
@@ -30,6 +30,7 @@ class PermitUse:
         written: the partitions that have a version under any of the intent's permits.
         stops: the step's reports that it stopped, by record ID.
         discard: the ID of the record of a result that was staged under the permit and then discarded, if any.
+        served_rows: the number of rows in the extract that an agent received under the permit, if it received one.
         is_replaced: whether the intent has a later decision, and belongs to the reporting organization. For a partner's
             intent, a missing version doesn't suggest that the permit went unused.
     """
@@ -40,6 +41,7 @@ class PermitUse:
     discard: bytes | None
     is_adoption: bool
     is_replaced: bool
+    served_rows: int | None = None
 
 
 def set_decision_status(row: ReportRow, use: PermitUse, wording: Wording) -> list[str]:
@@ -61,6 +63,8 @@ def _choose_status(row: ReportRow, use: PermitUse, wording: Wording) -> tuple[st
         return status, wording("use.partitions", count=count, total=total) if count < total else ""
     if not use.permitted:
         return "blocked", ""
+    if use.served_rows is not None:
+        return SERVED_STATUS, wording("read.served", member=row.member, count=use.served_rows)
     if use.stops:
         return min((stop.status for stop in use.stops.values()), key=STOP_STATUSES.index), ""
     if get_extract_source(row.asset):

@@ -20,6 +20,10 @@ STATUSES: Final = load_wording(NEWEST_FORMAT).sections["status"]
 STOP_STATUSES: Final = ("blocked", "failed", "discarded")
 """The statuses that a step can report. If it reports several for one output, the row gets the first in this order."""
 Strings = tuple[str, ...]
+READS_FORMAT: Final = 10
+"""The first format that shows the extracts that agents received, and the keys that were sent to partners."""
+KEY_OUTCOME: Final = "key_sent"
+SERVED_STATUS: Final = "served"
 DELIVERY_FORMAT: Final = 9
 """The first format that has the deliveries of `comity export`, and `delivery` and the columns after it."""
 DELIVERY_OUTCOME: Final = "delivery_reported"
@@ -37,8 +41,8 @@ class ReportRow(msgspec.Struct, kw_only=True, gc=False, forbid_unknown_fields=Tr
     """Each row describes a decision or an approver's response for one asset in a request, or a copy for a partner.
 
     A result that is held for approval also has a row, as does each time someone views it and each response to it.
-    Every deletion has a row, as does every upload that `comity export` reported. The first time a partner fetches a
-    shared version, the fetch is listed as a copy.
+    Every deletion has a row, as does every upload that `comity export` reported, and every delivery of decryption keys
+    to a partner. The first time a partner fetches a shared version, the fetch is listed as a copy.
 
     Members can vote on a request more than once, so a request has one row per decision. It also has one row per
     approval or decline, even if that response was later withdrawn. If its most recent votes have not led to a
@@ -98,15 +102,15 @@ class ReportRow(msgspec.Struct, kw_only=True, gc=False, forbid_unknown_fields=Tr
     """The number of table rows that obligations removed. Available only while the node still has the count that
     `comity withheld` shows."""
     versions: Strings = ()
-    """The IDs of the versions that were written under this row's permit."""
+    """The IDs of the versions that were written under this row's permit, or whose keys were sent."""
     rows_made: int | None = 0
     """The number of table rows in those versions. Empty or `null` if the node has no record of the result, or if the
     rows were not counted."""
     taken_back: Strings = ()
     """Any later rollbacks or revocations of those versions."""
     recipient: str = ""
-    """The partner that receives a copy, or `*` for all members. In a `recipient_changed` row, the member whose access
-    changed."""
+    """The partner that receives a copy or keys, or `*` for all members. In a `recipient_changed` row, the member whose
+    access changed."""
     asked_at: str = ""
     """The time of the request."""
     realm: str = ""
@@ -118,8 +122,8 @@ class ReportRow(msgspec.Struct, kw_only=True, gc=False, forbid_unknown_fields=Tr
     epoch: int | None = None
     """The number of the configuration version (epoch) whose policies applied."""
     record: str
-    """The ID of the record that the row describes: an intent, a copy, a reported upload, a view of a result, an
-    approver's response about copies, or a change to a share's recipients."""
+    """The ID of the record that the row describes: an intent, a copy, a delivery of keys, a reported upload, a view of
+    a result, an approver's response about copies, or a change to a share's recipients."""
     decision: str = ""
     """The ID of the permit or refusal."""
     bundle: str = ""
@@ -170,8 +174,8 @@ class ReportRow(msgspec.Struct, kw_only=True, gc=False, forbid_unknown_fields=Tr
     images: Strings = ()
     """The digests of the container images that those workloads ran, if the writer's node checked them."""
     status: str = ""
-    """What happened to the output or copy: one of the statuses listed below. Empty if the row is not about a write, as
-    for an approval, a permitted query, a deletion, or a reported upload."""
+    """What happened to the output or copy: one of the statuses listed below. Empty if the row is not about a write or
+    an extract, as for an approval, a key, a deletion, or a reported upload."""
     written_by: Strings = ()
     """The IDs of the runs that wrote the row's versions, from their signed start records. Empty for adopted data."""
     stop_causes: Strings = ()
@@ -220,6 +224,8 @@ def describe_row(row: ReportRow, format_version: int = NEWEST_FORMAT) -> str:
             wording("row.out_of_date", version="".join(row.versions)[:16], asset=row.asset),
             row.text,
         ]
+    elif row.outcome == KEY_OUTCOME:
+        sentences = [row.text]
     elif row.outcome in wording.sections["result"]:
         version = row.asset
         for hex_id in row.versions:

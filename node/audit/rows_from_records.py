@@ -44,6 +44,7 @@ from comity.node.audit.row_classes import (
 )
 from comity.node.audit.row_columns import describe_enforcement, find_version_classes, set_column_fields
 from comity.node.audit.row_deliveries import set_delivery_fields, set_delivery_status
+from comity.node.audit.row_keys import build_key_row
 from comity.node.audit.row_recipients import set_recipient_fields
 from comity.node.audit.row_status import (
     PermitUse,
@@ -58,14 +59,17 @@ from comity.node.audit.rows import (
     DELIVERY_FORMAT,
     DELIVERY_OUTCOME,
     PERMIT_USE_FORMAT,
+    READS_FORMAT,
     RECIPIENT_OUTCOME,
     RETURNED_COLUMNS_FORMAT,
+    SERVED_STATUS,
     STATUS_FORMAT,
     ReportRow,
     Strings,
 )
 from comity.node.client.delivery_schemas import EXPORT_ORCHESTRATOR
 from comity.node.client.result_preview_schemas import PREVIEW_CLAIM
+from comity.node.derived_state.disclosure_rules import is_agent_extract
 from comity.node.messages.pooled import PADDED_CONTENT_DESCRIPTIONS
 from comity.node.store.history import StoredRecord
 from comity.protocol.bodies.deliveries import DELIVERY_CLAIM, read_delivery
@@ -136,6 +140,8 @@ class RowSource:
     def derive_rows(self, history: GovernanceHistory, findings: AdverseRecordFinder) -> list[ReportRow]:
         if self.root.header.kind == "intent":
             return list(IntentRowBuilder(self, history, findings).iter_rows())
+        if self.root.header.kind == "share_release":
+            return [build_key_row(self.root, history)]
         adverse = findings.find_adverse_records([self.root], self.root.header.at)
         row = build_copy_row(
             self, history, [f.record for f in adverse if (f.what, f.target.id) == ("revoked", self.root.id)]
@@ -152,6 +158,12 @@ class RowSource:
                     find_contained_classes(history, history.find_version_epoch(version), version)
                 )
             _append_row_text(row, add_pseudonym_class(row, history, copied))
+        if (
+            history.format_version >= READS_FORMAT
+            and row.outcome == "copied"
+            and any(v.body.seal for v in copied)
+        ):
+            _append_row_text(row, history.wording("read.sealed_copy"))
         supporting_records = [
             self.root,
             *_iter_versions_and_credentials(history, copied),
@@ -378,7 +390,8 @@ class IntentRowBuilder:
             row.written_by = list_writing_runs(versions, self.history)
             use = self._find_permit_use(index, group, decision)
             sentences = set_decision_status(row, use, self.history.wording)
-            if use.discard is not None and self.history.wording("use.staged") in sentences:
+            is_staged = row.status == SERVED_STATUS or self.history.wording("use.staged") in sentences
+            if use.discard is not None and is_staged:
                 self.row_source.proofs.setdefault(row.asset, set()).add(use.discard)
             sentences.append(
                 describe_unwritten_partitions(group, self.list_materializations(group), self.history)
@@ -449,16 +462,20 @@ class IntentRowBuilder:
         claim = self._claims.get((decision.id, index))
         ranges = claim.extent.items if claim is not None else ()
         discards = self.row_source.discards.get((decision.id, group.asset), ())
+        discard = min(
+            (r for r in discards if group.find_partition_index(r.body.partition) is not None),
+            key=lambda record: record.id,
+            default=None,
+        )
+        is_extract = self.history.format_version >= READS_FORMAT and is_agent_extract(group)
         return PermitUse(
             permitted=frozenset(
                 item.partition for first, last in ranges for item in group.items[first : last + 1]
             ),
             written=frozenset(version.body.partition for version in self.list_materializations(group)),
             stops=self._stops.get((decision.id, index), {}),
-            discard=min(
-                (r.id for r in discards if group.find_partition_index(r.body.partition) is not None),
-                default=None,
-            ),
+            discard=discard.id if discard is not None else None,
+            served_rows=discard.body.content.rows if discard is not None and is_extract else None,
             is_adoption=self.intent.body.run.is_adoption,
             is_replaced=self.intent.member == self.history.member and decision is not self.decisions[-1],
         )

@@ -54,8 +54,9 @@ T = TypeVar("T")
 class FolderStatement(msgspec.Struct, kw_only=True):
     """The fields common to the signed `statement.json` files of audit reports and usage reports.
 
-    Audit reports use format 9, and usage reports use format 1. The older audit report formats differ as follows:
+    Audit reports use format 10, and usage reports use format 1. The older audit report formats differ as follows:
 
+    - Format 9 has no rows for keys, and no status for agents' extracts.
     - Format 8 has no `delivery` column or any later column, and ignores the deliveries of `comity export`.
     - Format 7 has no `status` column or any later column, and ignores stopped steps.
     - Format 6 takes the report's text from older phrase and template files, such as `phrases_6.toml`. It has no
@@ -71,7 +72,7 @@ class FolderStatement(msgspec.Struct, kw_only=True):
         v: the format version.
     """
 
-    v: Literal[1, 2, 3, 4, 5, 6, 7, 8, 9] = 1
+    v: Literal[1, 2, 3, 4, 5, 6, 7, 8, 9, 10] = 1
     claim: Literal["audit", "usage"]
     member: str
     coalition: str

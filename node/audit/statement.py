@@ -10,6 +10,7 @@ from typing import Final
 
 from comity.node.audit.log_files import OBSERVATIONS_FILE, LogManifest
 from comity.node.audit.row_filter import ReportQuery
+from comity.node.audit.rows import READS_FORMAT
 from comity.node.audit.signed_folder import (
     STATEMENT_FILE,
     FolderStatement,
@@ -69,11 +70,12 @@ class ReportStatement(FolderStatement, kw_only=True):
     def includes_observation_body(self, header: HeaderSummary) -> bool:
         """Check whether an audit report must include a record's full body, and not just the record's header.
 
-        A body is needed only for records of the kind `observation`, which are signed statements such as approvals. For
-        those records, the header alone doesn't tell a verifier whether the report should have a row. Their bodies go in
-        the report's `log/observations` file.
+        A body is needed only for observations, which are signed statements such as approvals, and for releases of keys
+        or files. For those records, the header alone doesn't tell a verifier whether the report should have a row.
+        Their bodies go in the report's `log/observations` file.
         """
-        if (header.kind, header.member) != ("observation", self.member):
+        kinds = ("observation", "share_release") if self.v >= READS_FORMAT else ("observation",)
+        if header.kind not in kinds or header.member != self.member:
             return False
         if not self.question.since <= header.at < self.question.before:
             return False

@@ -25,7 +25,7 @@ from comity.node.audit.legacy.formats import LAST_LEGACY_FORMAT, read_legacy_phr
 from comity.node.store.history import HeaderSummary
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 
-NEWEST_FORMAT: Final = 9
+NEWEST_FORMAT: Final = 10
 FIRST_OVERLAY_FORMAT: Final = 9
 """The first format whose files contain only the differences from the previous format."""
 

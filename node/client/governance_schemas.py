@@ -209,7 +209,7 @@ class UnevaluatedDecision:
 
 @dataclass(frozen=True, slots=True)
 class OutdatedAsset:
-    """One of your organization's assets that was materialized or copied under a more permissive policy."""
+    """An asset with your organization's data that was materialized or copied under a more permissive policy."""
 
     asset: str
     columns: list[str]
@@ -218,6 +218,8 @@ class OutdatedAsset:
     """The partners that have a copy but that no release in the policies covers."""
     orchestrator: str = ""
     """The program that materialized it, such as `dagster`."""
+    partner: str = ""
+    """The partner that derived the asset from your data. Empty for your organization's assets."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,6 +1,6 @@
-"""Tracks the partners' intents that may be waiting for approval or review by people in this organization.
+"""Tracks the partners' intents that may be waiting for this organization's approval, review, or transition.
 
-When this organization's vote on an intent demands an approval or review, the intent is added to a list of candidates.
+When this organization's vote on an intent demands one of these, the intent is added to a list of candidates.
 The list doesn't store whether a candidate is still waiting. That is looked up in the records each time.
 
 Unlike a search of recent records, the list can't miss an intent because it is old, or because other members have
@@ -28,8 +28,8 @@ VOTES_READ_MAX: Final = 20_000
 
 Reading this many votes takes half a second.
 """
-_APPROVAL_MARKERS: Final = (b"approval", b"code_review")
-"""Every vote that requires an approval or a review contains one of these byte strings, and few other votes do."""
+_APPROVAL_MARKERS: Final = (b"approval", b"code_review", b"transition")
+"""Every vote that requires an approval, a review, or a transition contains one of these, and few other votes do."""
 
 
 def iter_recent_records(core: BaseCore, kind: str, member: str) -> Iterator[SignedRecord]:

@@ -8,11 +8,15 @@ from __future__ import annotations
 from typing import Final, Literal, TypeAlias
 
 from comity.attestation.state_machines.releases import MEMBER, RELEASED_TO, is_fetch_permission_only
-from comity.protocol.bodies.execution import Observation
-from comity.protocol.pooling.records import is_site_response_asset
+from comity.protocol.bodies.execution import Observation, PartitionGroup, ShareRelease
+from comity.protocol.decision_inputs.extracts import get_extract_source
+from comity.protocol.pooling.records import OFFER_EXTRACT_MEDIA_TYPE, is_site_response_asset
 from comity.protocol.serialization.envelope import Header
+from comity.protocol.serialization.identifiers import get_member_id
 
-How: TypeAlias = Literal["export", "copy", "answer", "use", "agent", "effect", "forward", "delivery"]
+How: TypeAlias = Literal[
+    "export", "copy", "answer", "use", "agent", "effect", "forward", "delivery", "key", "extract"
+]
 Basis: TypeAlias = Literal["observed", "stated", "declared"]
 BASES: Final[tuple[Basis, ...]] = ("observed", "stated", "declared")
 """From strongest to weakest: Comity observed the disclosure, a partner stated it, or the policy declares it."""
@@ -34,6 +38,19 @@ def classify_copy(
     if writer != owner:
         return "forward", recipient
     return "answer" if is_site_response_asset(asset) else "copy", recipient
+
+
+def find_key_recipient(writer: str, release: ShareRelease) -> str:
+    """Return the partner to which a record of `writer`'s node says that it sent keys, or an empty string."""
+    if release.files or not (release.to and release.intent and release.permit and release.versions):
+        return ""
+    recipient = get_member_id(release.to)
+    return recipient if recipient != writer else ""
+
+
+def is_agent_extract(group: PartitionGroup) -> bool:
+    """Check whether an output is an extract for an agent, as opposed to a table or an extract for pooled queries."""
+    return bool(get_extract_source(group.asset)) and group.media_type != OFFER_EXTRACT_MEDIA_TYPE
 
 
 def get_basis(how: How, *, is_own_record: bool, has_declared_recipient: bool = False) -> Basis:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from functools import partial
 from typing import Final
 
 from comity.node.core.core import CoalitionCore
 from comity.node.store.rows import iter_pages
-from comity.protocol.bodies.execution import Start
+from comity.protocol.bodies.execution import MaterializationRecord, Start
 
 _PAGE_SIZE: Final = 100
 
@@ -24,9 +25,22 @@ def has_started(core: CoalitionCore, intent: bytes, member: str) -> bool:
     return False
 
 
-def find_output_start(core: CoalitionCore, intent: bytes, asset: str) -> tuple[int, Start] | None:
-    """Return the time and the record of the start of work on an output of one of this organization's intents."""
-    member = core.identity.member
+def iter_staged_outputs(
+    core: CoalitionCore, intent: bytes, member: str
+) -> Iterator[tuple[int, MaterializationRecord]]:
+    """Yield the time and the record of each uncommitted output of `member`'s intent, such as an agent's extract."""
+    for permit in core.store.find_by_subject(intent, "permit", member=member):
+        records = core.store.find_by_subject(permit.id, "actuation", member=member)
+        for record in core.record_set.get_all([each.id for each in records], MaterializationRecord):
+            if record.header.outcome == "staged":
+                yield record.header.at, record.body
+
+
+def find_output_start(
+    core: CoalitionCore, intent: bytes, asset: str, member: str = ""
+) -> tuple[int, Start] | None:
+    """Return the time and the record of the start of work on an output. `member` defaults to this organization."""
+    member = member or core.identity.member
     for permit in core.store.find_by_subject(intent, "permit", member=member):
         for page in iter_pages(partial(core.store.list_rows_by_subject, permit.id), _PAGE_SIZE):
             for row in page:

@@ -17,6 +17,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import list_effective_heads
 from comity.node.derived_state.assets import require_governance
 from comity.node.derived_state.newly_masked_columns import find_newly_masked_columns
+from comity.node.derived_state.partner_columns import find_newly_protected_inherited_columns
 from comity.node.messages.coded_reasons import convert_obligation_to_reason
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, Permit
 from comity.protocol.bodies.outcome import Obligation
@@ -53,15 +54,16 @@ def _find_newly_dropped_and_replaced(
     """Return the columns of an existing version that the current policies would treat more strictly.
 
     The first tuple has the columns that would now be dropped. The second has those that would now be masked,
-    pseudonymized, or generalized. Both are empty unless `epoch` is the ID of the current epoch.
+    pseudonymized, or generalized, and those that come from such columns or from dropped columns of another member's
+    version. Both are empty unless `epoch` is the ID of the current epoch.
     """
     governance = record_set.get_governance()
     record = record_set.get(version, MaterializationRecord)
     if governance is None or governance.epoch.id != epoch or record is None:
         return (), ()
-    return find_newly_withheld_columns(record_set, governance, record), find_newly_masked_columns(
-        record_set, governance, record
-    )
+    dropped = find_newly_withheld_columns(record_set, governance, record)
+    masked = find_newly_masked_columns(record_set, governance, record)
+    return dropped, masked + find_newly_protected_inherited_columns(record_set, governance, record)
 
 
 def describe_newly_withheld_columns(
@@ -89,11 +91,11 @@ def explain_stricter_rules(core: CoalitionCore, version: VerifiedRecord[Material
     if (stricter := _compare_with_current_rules(core, version)) is None:
         return "this node does not have its permit and therefore cannot check it against the current rules"
     rules = f"it was materialized under earlier rules, and the current rules of {core.name}"
-    if stricter.columns:
-        return (
-            f"{rules} withhold some of its columns:"
-            f" {format_truncated_list([*map(unescape_column_name, stricter.columns)])}"
-        )
+    columns = stricter.columns or find_newly_protected_inherited_columns(
+        core.record_set, require_governance(core), version
+    )
+    if columns:
+        return f"{rules} withhold some of its columns: {format_truncated_list([*map(unescape_column_name, columns)])}"
     if stricter.obligations:
         return f"{rules} require the step to " + format_truncated_list(
             [convert_obligation_to_reason(obligation).describe() for obligation in stricter.obligations]

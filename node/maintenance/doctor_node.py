@@ -422,7 +422,13 @@ def check_assets_under_old_policy(context: DoctorContext) -> Iterator[DoctorFind
         )
         return
     for version in versions:
-        if version.columns:
+        if version.partner:
+            text = (
+                f"{version.partner} derived this asset from columns that the active policy withholds:"
+                f" {', '.join(version.columns)}. Ask {version.partner} to materialize the asset again."
+            )
+            yield build_warning_finding("policies", text, about=version.asset)
+        elif version.columns:
             text = (
                 "This asset was written under an earlier policy and contains columns that the active policy"
                 f" withholds: {', '.join(version.columns)}. Any copies for partners also contain these"

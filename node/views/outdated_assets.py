@@ -1,28 +1,34 @@
 """Finds the organization's assets that were written or shared under looser rules than a policy now sets.
 
 The policy can be active or a draft. It may withhold a column that the asset contains, or forbid a copy that a partner
-already has.
+already has. Partners' assets are included if they contain a withheld column of the organization's data.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from itertools import islice
 from typing import Final
 
 from comity.attestation.evaluation.evaluation_context import Governance
 from comity.attestation.state_machines.releases import find_copy_record_id, find_release_needs
-from comity.attestation.state_machines.stricter_policies import find_newly_withheld_columns
 from comity.node.client.governance_schemas import OutdatedAsset
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import resolve_effective_head
 from comity.node.derived_state.automation_credentials import get_default_environment
 from comity.node.derived_state.draft_sources import find_newly_protected_draft_columns
-from comity.node.derived_state.newly_masked_columns import find_newly_masked_columns
+from comity.node.derived_state.partner_columns import (
+    find_inherited_columns,
+    find_newly_protected_columns,
+    find_newly_protected_inherited_columns,
+)
+from comity.node.derived_state.results import VersionRecord
+from comity.node.derived_state.versions import list_records_across_coalitions
 from comity.node.store.head_names import build_head_name
 from comity.node.store.queries import iter_heads_by_asset
-from comity.node.store.rows import Head
 from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.pooling.records import is_pooled_query_pattern
+from comity.protocol.serialization.identifiers import PRODUCTION
 
 PARTITIONS_SAMPLED: Final = 16
 """How many of an asset's partitions to examine. Each takes about half a millisecond, during which votes have to wait.
@@ -37,36 +43,55 @@ def find_outdated_assets(core: CoalitionCore, governance: Governance) -> list[Ou
     has. `governance` contains the policies, which may be the active ones or a draft. If an asset has many partitions,
     an evenly spaced sample is examined.
     """
-    if (own_member := core.record_set.epoch.members.get(core.identity.member)) is None:
+    own_member = core.identity.member
+    if own_member not in core.record_set.epoch.members:
         return []
     assets: list[OutdatedAsset] = []
-    for domain in own_member.namespaces:
-        head_prefix = build_head_name(domain, get_default_environment(core))
-        for heads in iter_heads_by_asset(core.store, head_prefix, core.coalition):
-            if is_pooled_query_pattern(heads[0].asset):
-                continue
-            sample = (*heads[:: -(-len(heads) // PARTITIONS_SAMPLED)], heads[-1])
-            outdated = filter(
-                None, (_check_version_against_policies(core, governance, head) for head in sample)
-            )
-            assets += islice(outdated, 1)
+    for sample in _iter_samples(core, own_member, get_default_environment(core)):
+        outdated = (_check_version_against_policies(core, governance, version) for version in sample)
+        assets += islice(filter(None, outdated), 1)
+    # Partners derive their assets in any coalition, which need not be the one whose policies change.
+    for other in core.coalitions.list_active_cores():
+        for partner in sorted(other.record_set.epoch.members.keys() - {own_member}):
+            for sample in _iter_samples(other, partner, PRODUCTION):
+                outdated = (_check_partner_version(core, governance, other, version) for version in sample)
+                assets += islice(filter(None, outdated), 1)
     return assets
 
 
-def _check_version_against_policies(
-    core: CoalitionCore, governance: Governance, head: Head
+def _iter_samples(core: CoalitionCore, member: str, realm: str) -> Iterator[list[VersionRecord]]:
+    """Yield the latest versions of a sample of partitions, for each of a member's assets that this node knows."""
+    for domain in core.record_set.epoch.members[member].namespaces:
+        for heads in iter_heads_by_asset(core.store, build_head_name(domain, realm), core.coalition):
+            if is_pooled_query_pattern(heads[0].asset):
+                continue
+            sample = (*heads[:: -(-len(heads) // PARTITIONS_SAMPLED)], heads[-1])
+            effective = filter(None, (resolve_effective_head(core.record_set, head) for head in sample))
+            yield core.record_set.get_all([head.actuation for head in effective], MaterializationRecord)
+
+
+def _check_partner_version(
+    core: CoalitionCore, governance: Governance, origin: CoalitionCore, version: VersionRecord
 ) -> OutdatedAsset | None:
-    effective_head = resolve_effective_head(core.record_set, head)
-    version = (
-        core.record_set.get(effective_head.actuation, MaterializationRecord)
-        if effective_head is not None
-        else None
-    )
-    if version is None:
-        return None
+    """Check a partner's version in the coalition `origin` against the policies of `core` for its sources."""
+
+    def iter_withheld_columns(source: VersionRecord) -> Iterator[str]:
+        if source.member != core.identity.member:
+            return
+        for holder, record in list_records_across_coalitions(origin, source):
+            if holder is core:
+                yield from find_newly_protected_columns(core.record_set, governance, record)
+
+    columns = find_inherited_columns(origin.record_set, version, iter_withheld_columns)
+    return OutdatedAsset(version.body.asset, list(columns), [], partner=version.member) if columns else None
+
+
+def _check_version_against_policies(
+    core: CoalitionCore, governance: Governance, version: VersionRecord
+) -> OutdatedAsset | None:
     withheld = dict.fromkeys(
-        find_newly_withheld_columns(core.record_set, governance, version)
-        + find_newly_masked_columns(core.record_set, governance, version)
+        find_newly_protected_columns(core.record_set, governance, version)
+        + find_newly_protected_inherited_columns(core.record_set, governance, version)
         + find_newly_protected_draft_columns(core, governance, version)
     )
     # Only copies in an exchange count. A direct fetch leaves no copy that the writer could remove, and the node refuses

@@ -1,7 +1,7 @@
 """Lists, for the web UI, the data that has recently left the organization.
 
-This covers exports and their deliveries, copies, pooled query results, partners' uses and forwards, agents' queries,
-and external effects, as far as the records show them. This code runs on the worker thread.
+This covers exports and their deliveries, copies, keys, pooled query results, partners' uses and forwards, agents'
+queries, and external effects, as far as the records show them. This code runs on the worker thread.
 
 The web UI requests the list again after every change, so a record is read again only if its meaning may have changed.
 Most records are not verified again, because they were verified when they were stored.
@@ -18,8 +18,13 @@ from comity.node.client.delivery_schemas import EXPORT_ORCHESTRATOR
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import list_linked_intents
 from comity.node.derived_state.deliveries import find_route
-from comity.node.derived_state.disclosure_rules import How, classify_copy
-from comity.node.derived_state.step_starts import find_output_start, has_started
+from comity.node.derived_state.disclosure_rules import (
+    How,
+    classify_copy,
+    find_key_recipient,
+    is_agent_extract,
+)
+from comity.node.derived_state.step_starts import find_output_start, has_started, iter_staged_outputs
 from comity.node.store.rows import RecordRow
 from comity.node.store.state_rows import DeliveryRow
 from comity.node.views.uses import (
@@ -36,7 +41,7 @@ from comity.node.views.version_disclosures import (
     inherit_replacements,
 )
 from comity.protocol.bodies.deliveries import DELIVERY_CLAIM
-from comity.protocol.bodies.execution import Intent, MaterializationRecord, Observation, Start
+from comity.protocol.bodies.execution import Intent, MaterializationRecord, Observation, ShareRelease, Start
 from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.limits import VOTE_REQUEST_AGE_S_MAX
 from comity.protocol.pooling.records import OFFER_EXTRACT_MEDIA_TYPE, is_site_response_asset
@@ -45,7 +50,7 @@ from comity.protocol.serialization.name_escaping import AssetName
 
 BATCH_SIZE: Final = 25
 """The number of records to read before yielding to other work. They take about a hundredth of a second."""
-_EVIDENCE_KINDS: Final = ("intent", "observation", "actuation")
+_EVIDENCE_KINDS: Final = ("intent", "observation", "actuation", "share_release")
 """The kinds of records that can show a disclosure."""
 _PROGRESS_KINDS: Final = ("vote", "permit", "refusal", "start", "actuation", "observation")
 """The kinds of records that can change what an earlier intent or version shows."""
@@ -210,11 +215,39 @@ class _EventReader:
             return (yield from self._read_observation(row))
         if row.kind == "actuation":
             return (yield from self._read_export(row))
+        if row.kind == "share_release":
+            return (yield from self._read_key_delivery(row))
         if (intent := row.read_body(Intent)) is None:
             return []
         if row.member == self._member:
             return list(self._iter_own_step_events(row, intent))
-        return (yield from self._read_partner_uses(row, intent))
+        extracts = list(self._iter_partner_extracts(row, intent))
+        return extracts or (yield from self._read_partner_uses(row, intent))
+
+    def _read_key_delivery(self, row: RecordRow) -> Generator[None, None, list[_Event]]:
+        release = row.read_body(ShareRelease) if row.member == self._member else None
+        if release is None or not (recipient := find_key_recipient(self._member, release)):
+            return []
+        disclosures = set[Disclosure]()
+        for number, version in enumerate(release.versions, 1):
+            disclosures.add(self._reader.read(self._core, find_record_row(self._core, version)))
+            if number % BATCH_SIZE == 0:
+                yield
+        keys = (Egress(EgressPath(each.asset, "key", recipient), each) for each in disclosures if each.asset)
+        return [_Event(key, row.at, release.intent or row.id, release.intent) for key in keys]
+
+    def _iter_partner_extracts(self, row: RecordRow, intent: Intent) -> Iterator[_Event]:
+        """Yield the extracts that a partner's agent received of tables that this organization owns or co-owns."""
+        core = self._core
+        extracts = {group.asset for group in intent.classes if is_agent_extract(group)}
+        for at, staged in iter_staged_outputs(core, row.id, row.member) if extracts else ():
+            source = get_extract_source(staged.asset)
+            inputs = core.record_set.get_all(staged.inputs, MaterializationRecord)
+            states = (version.header.governance for version in inputs if version.body.asset == source)
+            if staged.asset in extracts and any(state and self._member in state.owners for state in states):
+                disclosure = self._reader.read_extract([(core, row.id)], staged.asset, row.member)
+                path = EgressPath(source, "extract", intent.requester)
+                yield _Event(Egress(path, disclosure), at, row.id, row.id)
 
     def _read_partner_uses(self, row: RecordRow, intent: Intent) -> Generator[None, None, list[_Event]]:
         read = set[Disclosure]()

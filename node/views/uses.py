@@ -51,6 +51,7 @@ from comity.protocol.bodies.execution import (
     Vote,
 )
 from comity.protocol.bodies.governance import Credential
+from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.exchange.sealing import compute_key_release_subject
 from comity.protocol.limits import INT_MAX
 from comity.protocol.pooling.records import OFFER_EXTRACT_MEDIA_TYPE, is_site_response_asset
@@ -366,6 +367,7 @@ class _UsesCollector:
         """The deliveries of `comity export`, keyed by destination."""
         self._slots: dict[bytes, tuple[str, str, int]] = {}
         """The writer, partition, and generation of each selected version."""
+        self._sealed: set[bytes] = set()
         self.previews: list[ResultPreviewEntry] = []
         self.keys = KeyHolderCollector(lambda at: at in period)
         self._versions: set[bytes] = set()
@@ -392,6 +394,8 @@ class _UsesCollector:
             row, body, self._get_credential_holder(body.metering.authority)[0] if body.seal else ""
         )
         self._slots[row.id] = row.member, body.partition, body.generation
+        if body.seal:
+            self._sealed.add(row.id)
         for at, member, copy in _iter_partner_copies(self._core, row.id, row.member, body.asset):
             self._copy_records[row.id, member, is_fetch(copy)] = copy
             self._add_copy(row.id, member, at, fetched=is_fetch(copy))
@@ -443,6 +447,7 @@ class _UsesCollector:
             "actuation": version.hex(),
             "approved_by": list_copy_approvers(self._core, version, copy) if copy is not None else [],
             "fetched": fetched,
+            "sealed": version in self._sealed,
             "basis": get_basis("copy", is_own_record=writer == self._core.identity.member),
         }
 
@@ -563,6 +568,8 @@ class _UsesCollector:
                 " period that wrote no output are not listed."
             )
         writer = self._core.record_set.epoch.find_asset_writer(self._target.asset)
+        if any(get_extract_source(use["asset"]) and use["unconfirmed"] for use in self.rows.values()):
+            yield "A partner's node that runs Comity 0.8.0 or earlier doesn't report which queries of its agents ran."
         if self.keys.list_holders() and writer != self._core.identity.member:
             yield "Only the writer's node has the complete list of who received a key."
         partners = sorted({_format_partner(row["to"]) for row in copies})

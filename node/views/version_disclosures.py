@@ -55,6 +55,7 @@ class Contents(NamedTuple):
     is_adopted: bool = False
     read_from: str = ""
     """For a step that recorded no table, such as an upload, the input that these contents describe."""
+    is_sealed: bool = False
 
 
 class Authorization(NamedTuple):
@@ -183,16 +184,19 @@ class DisclosureReader:
             frozenset(data_classes),
             frozenset(recipients - {""}),
             any(permitted.intent.run.is_adoption for permitted in permits),
+            is_sealed=bool(first.seal),
         )
         return Disclosure(first.asset, contents, tuple(authorizations))
 
-    def read_extract(self, intents: Iterable[tuple[CoalitionCore, bytes]], extract: str) -> Disclosure:
+    def read_extract(
+        self, intents: Iterable[tuple[CoalitionCore, bytes]], extract: str, member: str = ""
+    ) -> Disclosure:
         """Describe the columns that an agent's queries could read, given the step's intent in each coalition."""
         source, classes, data_classes = get_extract_source(extract), set[tuple[str, str]](), set[str]()
         authorizations = list[Authorization]()
         permits = list[PermittedPartition]()
         for core, intent in intents:
-            started = find_output_start(core, intent, extract)
+            started = find_output_start(core, intent, extract, member)
             decision = self._read_decision(core, started[1].permit) if started else None
             if started is None or decision is None:
                 continue

@@ -50,6 +50,7 @@ from comity.node.derived_state.step_responses import build_step_response
 from comity.node.messages.coded_reasons import convert_need_to_reason
 from comity.node.messages.copy_causes import explain_pending_forward, format_consent_command
 from comity.node.messages.reason_text import UNAPPROVED_CODE_REMEDY, format_remedy
+from comity.node.messages.trust_commands import format_trust_command
 from comity.node.views.approval_scope import build_scope_facts
 from comity.node.views.intents_and_decisions import build_intent_summary
 from comity.node.views.paging import LISTED_MAX
@@ -79,7 +80,7 @@ def list_waiting(core: CoalitionCore) -> list[WaitingIntent]:
     The list includes:
 
     - this node's own intents,
-    - partners' intents that await an approval from someone in this organization,
+    - partners' intents that await an approval, a code review, or a trust transition from this organization,
     - steps that have no intent yet and whose run is paused in the queue,
     - outputs that were left out of a permit until their code is reviewed,
     - versions that partners will receive as soon as someone approves them, and
@@ -256,6 +257,8 @@ def _get_sort_key(row: WaitingSummary) -> tuple[int, str, str, str]:
 def _build_need_row(core: CoalitionCore, need: CodedReason, intent: AnyRecord) -> WaitingNeed:
     related_records = core.record_set.list_by_subject(intent.id) if need.code == "tier" else ()
     is_measured = any(isinstance(record.body, Attestation) for record in related_records)
+    if need.code == "transition" and intent.member != core.identity.member:
+        return {**reason_to_json(need), "deed": _format_trust_commands(core, need, intent)}
     tier_remedy = (
         UNAPPROVED_CODE_REMEDY if need.parameters.get("at_least") == 1 else f"comity why {intent.id.hex()}"
     )
@@ -263,6 +266,20 @@ def _build_need_row(core: CoalitionCore, need: CodedReason, intent: AnyRecord) -
         **reason_to_json(need),
         "deed": tier_remedy if is_measured else format_remedy(need, intent.id.hex()),
     }
+
+
+def _format_trust_commands(core: CoalitionCore, need: CodedReason, intent: AnyRecord) -> str:
+    """Return the commands that allow a lower trust tier for exactly the outputs of a partner's step that need it."""
+    vote = find_own_vote(core, intent.id)
+    assets = {
+        str(cause.parameters.get("asset"))
+        for judgement in (vote.body.judgements if vote is not None else ())
+        for cause in judgement.outcome.causes
+        if cause.code == "trust_slope"
+    }
+    tier = int(need.parameters["tier"])
+    listed = sorted(assets)[:ASSETS_LISTED_MAX]
+    return " && ".join(format_trust_command(asset, tier, core.name) for asset in listed)
 
 
 def annotate_differing_inputs(core: CoalitionCore, rows: list[WaitingSummary]) -> list[WaitingIntent]:
@@ -322,10 +339,10 @@ def _summarize_version(core: CoalitionCore, version_id: bytes) -> VersionReferen
 
 
 def list_partner_approval_requests(core: CoalitionCore) -> list[tuple[VerifiedRecord[Intent], list[Any]]]:
-    """Return the partners' intents that await an approval or a code review from someone in this organization.
+    """Return the partners' intents that await an approval, a code review, or a transition from this organization.
 
-    An intent qualifies if this organization's own vote deferred it. Each intent is paired with the approvals and
-    reviews that it awaits.
+    An intent qualifies if this organization's own vote deferred it. Each intent is paired with the requirements
+    that this organization can meet.
 
     An intent is left out if:
 
@@ -372,13 +389,18 @@ def list_partner_approval_requests(core: CoalitionCore) -> list[tuple[VerifiedRe
 def _can_local_approvers_meet(
     core: CoalitionCore, intent: VerifiedRecord[Intent], need: Need, approved: frozenset[str]
 ) -> bool:
-    """Check whether someone in this organization can meet a deferred step's requirement by approving or reviewing."""
+    """Check whether someone in this organization can meet a deferred step's requirement by signing a record."""
     name = str(need.parameters.get("class"))
     own_member = core.identity.member
+    if need.code == "transition":
+        return need.parameters.get("member") == own_member
     if need.code != CODE_REVIEW:
         return need.code == "approval" and name not in approved and _may_issue(core, name)
     if "member" in need.parameters:
         return need.parameters["member"] == own_member
+    # An owner has to learn of the request before it has issued a credential to any reviewer.
+    if ("class" not in need.parameters or _may_issue(core, name)) and _owns_input(core, intent):
+        return True
     credentials = (
         record for record in core.record_set.list_by_type(Credential) if record.member == own_member
     )
@@ -387,6 +409,12 @@ def _can_local_approvers_meet(
         for record in credentials
         if "approve" in record.body.actions
     )
+
+
+def _owns_input(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> bool:
+    inputs = core.record_set.get_all(intent.body.collect_input_ids(), MaterializationRecord)
+    states = (version.header.governance for version in inputs)
+    return any(state is not None and core.identity.member in state.owners for state in states)
 
 
 def _may_issue(core: CoalitionCore, authority_class: str) -> bool:

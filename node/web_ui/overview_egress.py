@@ -110,7 +110,7 @@ def _describe_group(
         for egress in group[:AUTHORIZATIONS_MAX]
     ]
     recipients = sorted(contents.declared_recipients) if path.how == "export" else []
-    is_own_record = path.how not in ("use", "forward")
+    is_own_record = path.how not in ("use", "forward", "extract")
     return {
         **path._asdict(),
         **describe_columns(core, contents.read_from or path.asset, contents),
@@ -121,6 +121,7 @@ def _describe_group(
         "is_confirmed": latest.is_confirmed,
         "declared_recipients": recipients,
         "is_adopted": contents.is_adopted,
+        "is_sealed": contents.is_sealed,
         "read_from": contents.read_from,
         "allowed": allowed,
         "allowed_count": len(group),
@@ -173,13 +174,15 @@ def _get_recipient_kind(detail: dict[str, Any]) -> str:
         return "declared"
     if not detail["to"]:
         return "unknown"
-    return {"agent": "agent", "delivery": "destination"}.get(detail["how"], "partner")
+    return {"agent": "agent", "extract": "agent", "delivery": "destination"}.get(detail["how"], "partner")
 
 
 def _summarize(details: list[_Detail]) -> dict[str, Any]:
     # The summary of a confirmed disclosure leaves out what may not have happened.
     counted = [detail for detail in details if detail.row["is_confirmed"]] or details
     rows = [detail.row for detail in counted]
+    # A key opens a copy, and isn't a transfer of its own.
+    transfers = [detail for detail in counted if detail.row["how"] != "key"] or counted
     personal = set[str]()
     replaced = set[str]()
     sources = set[str]()
@@ -193,12 +196,13 @@ def _summarize(details: list[_Detail]) -> dict[str, Any]:
         "how": sorted({row["how"] for row in rows}),
         "basis": min((row["basis"] for row in rows), key=BASES.index),
         "is_confirmed": rows[0]["is_confirmed"],
+        "is_sealed": all(row["is_sealed"] for row in rows),
         "via": next((row["via"] for row in rows if row["via"]), ""),
         "derived_from": sorted(sources),
         "personal": next(state for state, applies in states.items() if applies),
         "personal_columns": sorted(personal),
         "replaced_columns": sorted(replaced),
-        "times": len(set[Hashable]().union(*(detail.events for detail in counted))),
+        "times": len(set[Hashable]().union(*(detail.events for detail in transfers))),
         "at": rows[0]["at"],
     }
 

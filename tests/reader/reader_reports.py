@@ -40,6 +40,7 @@ COPIES = {
     ("deleted", "withdrawn"): "deleted",
 }
 REVIEW_OUTCOMES = {("approval", "approved"): "approved", ("approval_declined", "observed"): "declined"}
+OFFER_EXTRACT = "application/vnd.comity.offered+arrow"
 STOPS = ("blocked", "failed", "discarded")
 FORMULA = re.compile('((?:^|[;,\t\r\n])[\\s"]*)(?=[-=+@\uff1d\uff0b\uff0d\uff20])')
 Map = dict[str, Any]
@@ -175,10 +176,34 @@ def derive_recipient_row(record: Record, row: Map, records: Records) -> Map:
     return build_row("recipient_changed", record.header["at"], **columns)
 
 
+def find_key_recipient(header: Map, body: Map, statement: Map) -> str:
+    """Return the recipient if a record is the reporting member's key delivery (section 4.6)."""
+    is_own = statement["v"] >= 10 and (header["kind"], header["member"]) == (
+        "share_release",
+        statement["member"],
+    )
+    if not is_own or body.get("files") or not all(map(body.get, ("to", "intent", "permit", "versions"))):
+        return ""
+    recipient = body["to"].removeprefix("spiffe://").split("/")[0]
+    return recipient if recipient != header["member"] else ""
+
+
+def derive_key_row(record: Record, recipient: str, records: Records) -> Map:
+    """Section 4.6."""
+    versions = record.body["versions"]
+    columns = {"member": record.header["member"], "recipient": recipient}
+    if versions[0] in records:
+        columns["asset"] = records[versions[0]].body["asset"]
+    if record.body["intent"] in records:
+        columns["purpose"] = records[record.body["intent"]].body["purpose"]
+    return build_row("key_sent", record.header["at"], versions=sorted(i.hex() for i in versions), **columns)
+
+
 def derive_basis(row: Map, member: str) -> str:
     """Section 4.5."""
     is_written = row["decision"] and row["versions"]
-    is_sent = row["outcome"] in {"copied", "delivery_reported"}
+    is_sent = row["outcome"] in {"copied", "delivery_reported", "key_sent"}
+    is_sent = is_sent or (row["status"] == "served" and member in row["owners"])
     if row["member"] != member:
         return (
             "stated" if is_sent or (is_written and (row["classes_left"] or member in row["owners"])) else ""
@@ -237,6 +262,7 @@ def derive_status(
     materializations: list[Record],
     *,
     is_replaced: bool,
+    version: int,
 ) -> Map:
     """Return the status and stops of a decision's row (section 4.1)."""
     stops = {
@@ -261,13 +287,15 @@ def derive_status(
         for r in about
         if r.header.get("outcome") == "staged"
     )
+    is_extract = group["asset"].split("/")[1] == "_extracts"
     rules = [
         ("adopted", has_version and (run["orchestrator"], run.get("step")) == ("comity", "adopt")),
         ("written", has_version and permitted <= {r.body.get("partition", "") for r in materializations}),
         ("partly written", has_version),
         ("blocked", not permitted),
+        ("served", version >= 10 and is_staged and is_extract and group.get("media_type") != OFFER_EXTRACT),
         *((name, any(stop["status"] == name for stop in stops.values())) for name in STOPS),
-        ("", group["asset"].split("/")[1] == "_extracts"),
+        ("", is_extract),
         ("discarded", is_replaced or is_staged or intent.header["realm"] == "preview/dry_run"),
     ]
     causes = {cause for stop in stops.values() for cause in stop.get("causes", "").split()}
@@ -303,7 +331,15 @@ def derive_class_rows(
         mode = next((c["mode"] for c in body.get("claims", []) if c["index"] == index), unclaimed_outcome)
         is_replaced = member == statement["member"] and decision is not decisions[-1]
         status = (
-            derive_status(intent, index, decision, about, materializations, is_replaced=is_replaced)
+            derive_status(
+                intent,
+                index,
+                decision,
+                about,
+                materializations,
+                is_replaced=is_replaced,
+                version=statement["v"],
+            )
             if statement["v"] >= 8
             else {}
         )
@@ -344,7 +380,9 @@ class Report:
         self.digest = compute_sha256(files["statement.json"])
         ensure(fingerprint(self.roots) == trusted_fingerprint, "the roots have another fingerprint")
         statement = self.statement = json.loads(files["statement.json"])
-        ensure(statement["v"] in {4, 5, 6, 7, 8, 9} and statement["claim"] == "audit", "the form is unknown")
+        ensure(
+            statement["v"] in {4, 5, 6, 7, 8, 9, 10} and statement["claim"] == "audit", "the form is unknown"
+        )
         self.member = statement["member"]
         self.log = statement["log"]
         question = statement["question"]
@@ -564,6 +602,8 @@ class Report:
                 row for i in classes for row in derive_class_rows(record, i, about, records, self.statement)
             ]
             ensure(self.has_filter or len(rows) >= len(derived), "a record lacks one of its rows")
+        elif recipient := find_key_recipient(record.header, record.body, self.statement):
+            derived = [derive_key_row(record, recipient, records)]
         elif is_upload(record.header, record.body, self.statement):
             derived = [derive_upload_row(record, rows[0], about, records)]
         elif is_recipient_change(record.header, record.body, self.statement):
@@ -576,12 +616,13 @@ class Report:
             ensure(matching_rows, "a row does not follow from its records")
             derived.remove(matching_rows[0])
 
-    def check_missing(self, pruned: int) -> None:
+    def check_missing(self, pruned: int) -> None:  # noqa: PLR0912  # one branch per row of the specification's table
         """Section 5. Form 4 has no bodies of observations."""
         headers = self.own_headers()
         bodies = dict[int, bytes]()
         if self.statement["v"] >= 5:
-            positions = [position for position, header in headers.items() if header["kind"] == "observation"]
+            kinds = {"observation", "share_release"} if self.statement["v"] >= 10 else {"observation"}
+            positions = [position for position, header in headers.items() if header["kind"] in kinds]
             bodies = dict(zip(positions, self.lines("log/observations"), strict=True))
         records, decisions, response_ids = (
             {row[n] for row in self.rows} for n in ("record", "decision", "answer")
@@ -622,8 +663,10 @@ class Report:
                     compute_sha256(bodies[position]) == header["body"]["digest"],
                     "an observation has another body",
                 )
-                claim = decode(bodies[position])["claim"], outcome
-                if claim in REVIEW_OUTCOMES:
+                claim = decode(bodies[position]).get("claim"), outcome
+                if find_key_recipient(header, decode(bodies[position]), self.statement):
+                    is_reported = name in records
+                elif claim in REVIEW_OUTCOMES:
                     is_reported = subject not in records or name in response_ids
                 elif any(
                     predicate(header, decode(bodies[position]), self.statement)

@@ -18,7 +18,7 @@ with pytest.MonkeyPatch.context() as patch:
 VECTORS = HERE.parent / "vectors"
 CASES = [
     case | {key: f"{folder}/{case[key]}" for key in ("report", "after") if key in case}
-    for folder in ("reports", "reports-7", "reports-8", "reports-9")
+    for folder in ("reports", "reports-7", "reports-8", "reports-9", "reports-10")
     for case in json.loads((VECTORS / folder / "expected.json").read_bytes())
 ]
 

@@ -23,6 +23,7 @@ from comity.node.node_dir.node_directory import NodeDirectory
 from command_line import run_comity
 from in_process_nodes import create_short_temp_dir
 from node_barrier import install_barrier
+from partner_reads import remove_key_row, run_partner_query
 from status_scenario import (
     create_status_report,
     run_exports,
@@ -41,6 +42,7 @@ VECTORS_BY_FORMAT = {
     7: VECTORS / "reports-7",
     8: VECTORS / "reports-8",
     9: VECTORS / "reports-9",
+    10: VECTORS / "reports-10",
 }
 
 
@@ -246,6 +248,15 @@ def _generate_delivery_reports(directory):
         )
 
 
+def _generate_read_reports(directory):
+    with run_study_harness() as harness:
+        study, _ = run_partner_query(harness)
+        report = directory / "reads"
+        study.north.comity("audit", "--out", report)
+        yield "reads", "a partner's agent received a key and an extract", report, {}
+        yield "key", "a key is left out of all files", remove_key_row(report, study.north), {}
+
+
 def write_vectors(out):
     out.mkdir()
     vectors = []
@@ -254,6 +265,7 @@ def write_vectors(out):
         _generate_month_reports,
         _generate_status_reports,
         _generate_delivery_reports,
+        _generate_read_reports,
     ):
         with create_short_temp_dir() as directory, capture_logs():
             for name, change, folder, options in reports(directory):

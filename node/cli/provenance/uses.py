@@ -181,14 +181,15 @@ def _format_use_row(use: AssetUse, own_member: str) -> tuple[str, ...]:
 
 def _print_partner_copies(out: Console, uses: AssetUses, own_member: str) -> None:
     """Print how many versions of an asset each partner received, and the most recent of those versions."""
-    copies: defaultdict[tuple[str, bool], list[PartnerCopy]] = defaultdict(list)
+    copies: defaultdict[tuple[str, bool, bool], list[PartnerCopy]] = defaultdict(list)
     for copy in uses["copies"]:
-        copies[copy["to"], copy.get("fetched", False)].append(copy)
-    for (member, fetched), received in copies.items():
+        copies[copy["to"], copy.get("fetched", False), copy.get("sealed", False)].append(copy)
+    for (member, fetched, sealed), received in copies.items():
         last, versions = received[0], format_count(len(received), "version")
         slot = format_asset_partition(uses["asset"], last["partition"])
         approvers = ", ".join(_format_subject(name, own_member) for name in last.get("approved_by", ()))
-        verb = "was sent the tables" if fetched else "received copies"
+        state = "encrypted " if sealed else ""
+        verb = f"was sent the {state}tables" if fetched else f"received {state}copies"
         out.print(
             f"{RECIPIENT_LABELS.get(member, member)} {verb} of {versions},"
             f" most recently at {format_time(last['at'])}: {slot},"

@@ -79,7 +79,12 @@ def print_outdated_assets(
                 if has_partners
                 else ""
             )
-            out.print(f"  Rematerialize the asset{timing}.{copies}")
+            if partner := asset.get("partner"):
+                out.print(
+                    f"  Ask {partner} to rematerialize the asset after you have rematerialized its sources."
+                )
+            else:
+                out.print(f"  Rematerialize the asset{timing}.{copies}")
         if asset["members"]:
             out.print(
                 f"{asset['asset']} was copied to {', '.join(asset['members'])}, which this draft does not"

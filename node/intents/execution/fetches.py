@@ -33,7 +33,12 @@ from comity.node.derived_state.shares import get_latest_generation, get_transfer
 from comity.node.derived_state.stopped_inputs import map_shared_assets
 from comity.node.intents.execution import permitted_reads
 from comity.node.intents.execution.reported_refusals import clear_copy_refusals
-from comity.node.intents.execution.sealing_keys import find_already_released_versions, record_release
+from comity.node.intents.execution.sealing_keys import (
+    find_already_released_versions,
+    record_release,
+    require_ready_to_seal,
+)
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.shared_files import SharedFileStore, get_file_size
 from comity.protocol.bodies.execution import MaterializationRecord, ShareRelease
 from comity.protocol.exchange.file_ranges import FileRangeHeader, FileRangeRequest
@@ -189,13 +194,16 @@ def list_partner_files(core: CoalitionCore, intent: bytes, name: str) -> list[Pa
     return [by_partition[partition] for partition in sorted(by_partition)]
 
 
-def build_file_request(core: CoalitionCore, request: FetchRangeRequest) -> OutgoingFileRequest:
+def build_file_request(
+    core: CoalitionCore, home: NodeDirectory, request: FetchRangeRequest
+) -> OutgoingFileRequest:
     """Build the request that asks a partner's node for the files of some of a local step's inputs.
 
     The partner's node checks that the permit covers those inputs.
 
     Raises:
-        `RequestRefusedError`: `form_invalid`, `not_found`, or any error from `authorize_or_request_new_vote`.
+        `RequestRefusedError`: `form_invalid`, `not_found`, `sealing_unready`, or any error from
+            `authorize_or_request_new_vote`.
     """
     if not 1 <= len(request.versions) <= KEYS_MAX:
         raise RequestRefusedError(
@@ -208,6 +216,7 @@ def build_file_request(core: CoalitionCore, request: FetchRangeRequest) -> Outgo
     if not request.offset:
         # The writer checks access for each range, but only this node knows the step's permits in other coalitions.
         permitted_reads.authorize_or_request_new_vote(AccessRequest("own_key", core, permits=permits))
+        require_ready_to_seal(home, permits)
     for active_permit in permits:
         version = active_permit.core.record_set.get(ids[0], MaterializationRecord)
         if version is None:

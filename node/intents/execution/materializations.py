@@ -38,6 +38,7 @@ from comity.node.client.step_schemas import (
 )
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import list_linked_intents
+from comity.node.core.extract_reports import report_extract
 from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.derived_state.file_checks import find_marker, find_mismatch, was_upload_rejected
 from comity.node.derived_state.permit_use import (
@@ -613,6 +614,7 @@ def _store_discard(core: CoalitionCore, staged: SignedRecord, verification: Sign
         raise RequestRefusedError(
             "actuation_unwritable", describe_validation_error(admission.rejected[0][1]), 422
         )
+    report_extract(core, staged.id)
     return DiscardResponse(actuation=staged.id.hex(), verification=verification.id.hex())
 
 

@@ -23,7 +23,8 @@ from comity.attestation.authority.authoring import NO_SALT
 from comity.attestation.authority.signing import verify_signature
 from comity.attestation.evaluation.claims import PermittedGroup, list_permitted_groups
 from comity.node.access_checks.authorization import AccessGrant, iter_unmet_conditions
-from comity.node.access_checks.request import AccessRequest, list_step_permits
+from comity.node.access_checks.preview_keys import require_preview_consent
+from comity.node.access_checks.request import AccessRequest, CoalitionPermit, list_step_permits
 from comity.node.client.key_transport import KeysByHeader, KeysRequest, Recipient, wrap_keys
 from comity.node.client.problems import RequestRefusedError, parse_hex_id
 from comity.node.client.step_schemas import StartRequest, StartResponse
@@ -87,6 +88,17 @@ def _refuse_if_sealing_unready() -> Generator[None]:
         yield
     except ConfigError as exc:
         raise RequestRefusedError("sealing_unready", str(exc)) from exc
+
+
+def require_ready_to_seal(home: NodeDirectory, permits: Iterable[CoalitionPermit]) -> None:
+    """Check that this node could seal a step's outputs, so that a step that can't start gets no data or key.
+
+    Raises:
+        `RequestRefusedError`: `sealing_unready`.
+    """
+    if any(list_outputs_to_seal(core, intent.body, permit.body) for core, intent, permit in permits):
+        with _refuse_if_sealing_unready():
+            read_current_sealing_secret(home)
 
 
 def record_start_and_issue_key(
@@ -334,6 +346,7 @@ def prepare_input_keys(core: CoalitionCore, home: NodeDirectory, request: KeysRe
     permits = list_step_permits(core, intent_id)
     outputs = {output.asset for output in response.outputs}
     permit_grant = authorize_or_request_new_vote(AccessRequest("own_key", core, permits=permits))
+    require_ready_to_seal(home, permits)
     for step_permit in permits:
         coalition, intent, permit = step_permit
         permitted = list_permitted_groups(intent.body, permit.body.claims)
@@ -344,6 +357,8 @@ def prepare_input_keys(core: CoalitionCore, home: NodeDirectory, request: KeysRe
             if version.body.asset in assets and request.same_bytes_in in (None, version.body.partition):
                 by_writer[origin, version.member].append(version)
         for (origin, writer), versions in by_writer.items():
+            if origin is coalition:
+                require_preview_consent(step_permit, versions)
             if writer == core.identity.member:
                 grant = authorize_reader(
                     AccessRequest(
@@ -410,6 +425,7 @@ def _release_keys_to_partner(core: CoalitionCore, home: NodeDirectory, request: 
 
     - The permit is in force and lists the versions as inputs.
     - The node that holds the permit has signed the public key. So has the step's attested process, if there is one.
+    - The step doesn't run in a preview, unless the versions' owners allow that.
     - Each version is valid and released to the partner, with the agreement of its approvers and owners.
     - If a version needs its own approval, it has already been copied to the partner. The approval may since have
       expired.
@@ -433,6 +449,7 @@ def _release_keys_to_partner(core: CoalitionCore, home: NodeDirectory, request: 
         (core, version)
         for version in require_own_permitted_inputs(step_permit, request.versions, "partner_key")
     ]
+    require_preview_consent(step_permit, [version for _, version in versions])
     same_bytes = request.same_bytes and len(versions) == 1
     grant = authorize_reader(AccessRequest("partner_key", core, versions, [step_permit], intent.member))
     return _release_keys_under_permit(grant, home, request.recipient, same_bytes=same_bytes)

@@ -1,7 +1,7 @@
 // @ts-check
 // Renders the details of a disclosure: what was disclosed each time, and who allowed it.
 
-import { BASIS, HOW } from "./disclosure_rows.js";
+import { BASIS, describeHow } from "./disclosure_rows.js";
 import { codeName, el, facts, folded, time } from "./dom.js";
 import { assetLink, assetName, labeledColumns } from "./overview_tables.js";
 import { counted, row, subject } from "./sentence.js";
@@ -37,7 +37,7 @@ function describeEvent(data, detail) {
   const isExport = detail.how === "export";
   const lines = [
     [
-      detail.via ? `Forwarded by ${detail.via}` : HOW[detail.how],
+      detail.via ? `Forwarded by ${detail.via}` : describeHow(detail.how, detail),
       ", most recently on ",
       time(detail.at),
       `. ${BASIS[detail.basis]}.`,

@@ -15,7 +15,15 @@ export const HOW = {
   effect: "External side effect",
   forward: "Forwarded by a partner",
   delivery: "Delivered",
+  key: "Was sent the decryption key",
+  extract: "Received an extract for queries",
 };
+
+/** @type {(how: string, row: Json) => string} */
+export function describeHow(how, row) {
+  return how === "copy" && row.is_sealed ? "Received an encrypted copy" : HOW[how];
+}
+
 /** @type {Record<string, string>} */
 export const BASIS = {
   observed: "Observed",

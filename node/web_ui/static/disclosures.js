@@ -2,7 +2,14 @@
 // The Disclosures page: one row per recipient and asset, with filters, paging, and a CSV download.
 
 import { renderDetails } from "./disclosure_details.js";
-import { BASIS, formatCsv, HOW, linkToDisclosures, nameRecipient, PERSONAL } from "./disclosure_rows.js";
+import {
+  BASIS,
+  describeHow,
+  formatCsv,
+  linkToDisclosures,
+  nameRecipient,
+  PERSONAL,
+} from "./disclosure_rows.js";
 import { codeName, el, folded, time } from "./dom.js";
 import { loadOverview, renderHeading, renderPeriod, renderSelect, shortenAsset } from "./overview_data.js";
 import { assetLink, assetName, foldedRow } from "./overview_tables.js";
@@ -137,7 +144,7 @@ function renderRow(data, row, expanded) {
     toggle.setAttribute("aria-expanded", String(expanded.has(id)));
   });
   const asset = row.how.includes("answer") ? assetName(data, row.asset) : assetLink(data, row.asset);
-  const how = row.how.map((/** @type {string} */ key) => el("div", {}, HOW[key]));
+  const how = row.how.map((/** @type {string} */ key) => el("div", {}, describeHow(key, row)));
   const basis = [BASIS[row.basis], !row.is_confirmed && ", but no delivery is confirmed"];
   const values = [toggle, asset, renderPersonalData(row), how, basis, row.times, time(row.at)];
   const cells = values.map((value, index) => el("td", { "data-label": index > 0 && HEADINGS[index] }, value));

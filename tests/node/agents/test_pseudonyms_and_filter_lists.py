@@ -184,6 +184,22 @@ def test_withdrawal_makes_agent_draft_from_extract_out_of_date() -> None:
 
 
 @pytest.mark.slow
+def test_draft_of_an_out_of_date_table_is_refused_as_out_of_date() -> None:
+    with run_study_harness() as harness:
+        member = create_query_member(harness)
+        harness.create_coalition(
+            "own", [member], POLICY, build_rule("listed", LIST.replace(")", ", within_days=0)"))
+        )
+        withdraw(member, 12)
+        materialize(member, "listed/patients", PATIENTS)
+        agent = create_agent(member, "--asset", "**", "--purpose", "study")
+        make_asset(agent, "SELECT days FROM listed.patients", "draft")
+        withdraw(member, 12, 13)
+        result = agent.call_tool("query", sql="FROM draft")
+        assert (result["outcome"], result["because"][0]["code"]) == ("refuse", "out_of_date")
+
+
+@pytest.mark.slow
 def test_agent_cannot_reverse_pseudonyms_or_probe_list_with_chosen_values(
     clinic: StudyMember, agent: CredentialHolder
 ) -> None:

@@ -1,0 +1,108 @@
+"""Tests that an owner's report, `comity uses`, and Disclosures show partners' extracts and the keys that were sent."""
+
+from __future__ import annotations
+
+import pytest
+
+from agents import create_agent, update_node_config
+from audit_scenario import read_decision_rows
+from comity.node.core import extract_reports
+from comity.node.os_utils.memory_folder import MEMORY_VARIABLE
+from command_line import run_comity
+from node_barrier import settle
+from overview_data import fetch_overview, start_web_ui
+from partner_reads import QUERY, create_partner_agent, remove_key_row
+from script_clinic import run_copy_step
+from sealed_study import RELEASED, UNSEALED_POLICY
+from shared_study import create_shared_study
+from study_coalitions import INSTITUTE, NORTH, run_study_harness, wait_until_truthy
+
+pytestmark = pytest.mark.slow_file
+
+
+@pytest.fixture
+def harness(tmp_path, monkeypatch):
+    monkeypatch.setenv(MEMORY_VARIABLE, str(tmp_path))
+    with run_study_harness() as harness:
+        yield harness
+
+
+def list_disclosures(member):
+    rows = fetch_overview(member)["disclosures"]
+    return {
+        (row["recipient_kind"], row["asset"], *row["how"], row["basis"], row["is_sealed"]) for row in rows
+    }
+
+
+def verify(report, status=0):
+    roots = ("--roots", report / "roots.toml")
+    return run_comity("verify", report, *roots, "--accept", "enforced,whole", "--json", status=status)
+
+
+def test_owner_sees_the_key_and_the_extract_only_after_the_query(harness):
+    study, agent = create_partner_agent(harness)
+    north = study.north
+    start_web_ui(harness, north)
+    harness.wait_until_connected(north, "study")
+    harness.wait_until_connected(study.institute, "study")
+    assert list_disclosures(north) == {("partner", RELEASED, "copy", "observed", True)}
+    assert [copy["sealed"] for copy in north.comity("uses", "released")["copies"]] == [True]
+
+    assert len(agent.query_rows(QUERY)) == 3
+    settle()
+    assert list_disclosures(north) == {
+        ("partner", RELEASED, "copy", "observed", True),
+        ("partner", RELEASED, "key", "observed", True),
+        ("agent", RELEASED, "extract", "stated", False),
+    }
+    (use,) = north.comity("uses", "released")["uses"]
+    assert (use["kind"], use["steps"], use["without_result"], use["unconfirmed"]) == ("agent", 1, 0, 0)
+
+    report = harness.directory / "report"
+    north.comity("audit", "--out", report)
+    rows = [row for row in read_decision_rows(report) if agent.name in row["requester"]]
+    assert {(row["outcome"], row["status"], row["basis"], row["recipient"]) for row in rows} == {
+        ("execute", "served", "stated", ""),
+        ("key_sent", "", "observed", INSTITUTE),
+    }
+    assert verify(report).json["rows_unproved"] == 0
+    assert "has no row" in str(verify(remove_key_row(report, north), status=1).json)
+
+
+def test_owner_that_missed_an_extract_gets_it_after_reconnecting(harness, monkeypatch):
+    study, agent = create_partner_agent(harness, UNSEALED_POLICY)
+
+    def count_unconfirmed():
+        (use,) = study.north.comity("uses", "released")["uses"]
+        return use["unconfirmed"]
+
+    with monkeypatch.context() as patch:
+        patch.setattr(extract_reports, "_send_extracts", lambda *_: None)
+        agent.query_rows(QUERY)
+        settle()
+    assert count_unconfirmed() == 1
+    harness.restart(study.institute)
+    wait_until_truthy(lambda: count_unconfirmed() == 0)
+
+
+def test_owner_sees_an_extract_of_a_derived_table(harness):
+    study, agent = create_partner_agent(harness, UNSEALED_POLICY)
+    run_copy_step(RELEASED, "pooled", **study.build_step_options(study.institute))
+    agent.query_rows("FROM pooled")
+    settle()
+    start_web_ui(harness, study.north)
+    assert ("agent", f"{INSTITUTE}/pooled", "extract", "stated", False) in list_disclosures(study.north)
+
+
+def test_agent_is_offered_a_copy_of_a_shared_table_but_not_the_table(harness):
+    study = create_shared_study(harness)
+    update_node_config(study.institute, agents_data=("data",))
+    study.release()
+    harness.restart(study.institute)
+    harness.wait_until_connected(study.institute, "study")
+    study.read()
+    agent = create_agent(study.institute, "--read", "*/**", "--purpose", "study")
+    wait_until_truthy(lambda: agent.call_tool("assets", names_only=True)["names"] == ["pooled"])
+    assert agent.call_tool("query", sql=QUERY)["code"] == "table_unusable"
+    assert "agent" not in {use["kind"] for use in study.north.comity("uses", f"{NORTH}/released")["uses"]}
+    assert len(agent.query_rows("FROM pooled")) == 3
