@@ -110,6 +110,10 @@ class UpstreamAllowance:
     """The export's other allowlisted columns."""
     lacks_entry: bool = False
     """Whether the output has no entry of its own in the coalition. If so, losing a column fails the step."""
+    data_class: str = OUTGOING
+    """The data class with which an entry for the output would keep the output's current protections."""
+    unseals: bool = False
+    """Whether an entry with that class would nevertheless stop the output from being sealed."""
 
 
 @dataclass(frozen=True, slots=True)

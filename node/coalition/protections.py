@@ -56,6 +56,7 @@ from comity.protocol.serialization.name_escaping import AssetName, escape_column
 DROPPED: Final = "dropped"
 """The column class that is assigned to the columns in an entry's `drop` setting."""
 GOVERN_PHRASE: Final = "govern it"
+SEAL_PHRASE: Final = "seal (encrypt) it"
 _WILDCARD_PLACEHOLDER: Final = "any-other"
 """The text that replaces a `*` when an example asset ID is built from a pattern."""
 _WITHHOLD_PREFIX: Final = "withhold "
@@ -536,7 +537,7 @@ class PolicyComparison:
             ).describe_lost_protections(weaker)
         phrases += _describe_looser_list_limits(policy, other, asset) if renamed == asset else ()
         if _is_sealed(policy, entry) and not _is_sealed(other, counterpart):
-            phrases.append("seal (encrypt) it")
+            phrases.append(SEAL_PHRASE)
         if policy.releases and not (
             other.releases and _has_no_wider_releases(other, counterpart, policy, entry)
         ):

@@ -12,11 +12,13 @@ from comity.attestation.policy.releases import is_class_within, requires_per_ver
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.sealing import (
     iter_permitted_inputs,
+    list_outputs_to_seal,
     select_permitted_groups,
     should_seal_asset,
 )
 from comity.protocol.bodies.execution import Intent, Permit
 from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.pooling.records import ORCHESTRATOR
 from comity.protocol.serialization.verified import VerifiedRecord
 
@@ -36,18 +38,24 @@ def find_outputs_to_salt(step: Sequence[PermittedIntent]) -> set[str]:
     """
     if any(intent.body.run.orchestrator == ORCHESTRATOR for _, intent, _ in step):
         return {output.group.asset for _, output in _iter_permitted_outputs(step)}
+    sealed = _find_sealed_assets(step)
     return {
         output.group.asset
         for core, output in _iter_permitted_outputs(step)
-        if _is_sealed(core, output) or _has_version_approval_class(core, output)
+        if output.group.asset in sealed
+        or _is_sealed_extract(core, output)
+        or _has_version_approval_class(core, output)
     }
 
 
 def needs_salt(step: Sequence[PermittedIntent], asset: str) -> bool:
     """Check whether an output must have a salted digest because it is sealed or needs approval before release."""
     has_partners = not all(core.is_sole_member for core, _, _ in step)
+    is_sealed = bool(_find_sealed_assets(step, asset))
     return any(
-        _is_sealed(core, output) or (has_partners and _needs_release_approval(core, output))
+        is_sealed
+        or _is_sealed_extract(core, output)
+        or (has_partners and _needs_release_approval(core, output))
         for core, output in _iter_permitted_outputs(step, asset)
     )
 
@@ -88,8 +96,17 @@ def _iter_permitted_outputs(
             yield from ((core, output) for output in select_permitted_groups(intent.body, permit.body, asset))
 
 
-def _is_sealed(core: CoalitionCore, output: PermittedGroup) -> bool:
-    return should_seal_asset(core, output.group.asset, output.claim.state)
+def _find_sealed_assets(step: Sequence[PermittedIntent], asset: str | None = None) -> set[str]:
+    return {
+        output.group.asset
+        for core, intent, permit in step
+        for output in list_outputs_to_seal(core, intent.body, permit.body, asset)
+    }
+
+
+def _is_sealed_extract(core: CoalitionCore, output: PermittedGroup) -> bool:
+    asset = output.group.asset
+    return bool(get_extract_source(asset)) and should_seal_asset(core, asset, output.claim.state)
 
 
 def _has_version_approval_class(core: CoalitionCore, output: PermittedGroup) -> bool:

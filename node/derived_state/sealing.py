@@ -6,6 +6,7 @@ Spec: docs/spec/sealing.md.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from typing import TypeAlias
 
 from comity.attestation.authority.signing import ED25519, verify_signature
 from comity.attestation.evaluation.claims import PermittedGroup, list_permitted_groups
@@ -14,6 +15,7 @@ from comity.node.client.key_transport import Recipient
 from comity.node.client.problems import RequestRefusedError
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import get_crossing_slots
+from comity.node.derived_state.export_entries import is_default_entry
 from comity.node.derived_state.results import VersionRecord
 from comity.node.derived_state.versions import list_records_across_coalitions
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, Permit
@@ -23,7 +25,11 @@ from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.exchange.sealing import encode_recipient_statement
 from comity.protocol.limits import KEYS_MAX
+from comity.protocol.pooling.records import is_pooled_query_pattern
 from comity.protocol.serialization.verified import VerifiedRecord
+
+HeldVersion: TypeAlias = tuple[CoalitionCore, VersionRecord]
+"""A version, with the coalition that has its record."""
 
 
 def should_seal_asset(core: CoalitionCore, asset: str, state: GovernanceState | None) -> bool:
@@ -32,25 +38,105 @@ def should_seal_asset(core: CoalitionCore, asset: str, state: GovernanceState | 
     This considers the data class that the policies currently assign to the asset. It also considers the data classes in
     `state`, which were recorded for a particular version.
     """
-    sealed_classes = [name for bundle in core.policies for name in bundle.policy.sealed]
-    if not sealed_classes:
+    if not any(bundle.policy.sealed for bundle in core.policies):
         return False
     classes = [
         rule.data_class for bundle in core.policies if (rule := bundle.find_asset_rule(asset)) is not None
     ]
     classes += state.data_classes if state is not None else ()
-    return any(is_class_within(inner, outer) for inner in classes for outer in sealed_classes)
+    return any(is_sealed_class(core, name) for name in classes)
+
+
+def is_sealed_class(core: CoalitionCore, data_class: str) -> bool:
+    return any(
+        is_class_within(data_class, outer) for bundle in core.policies for outer in bundle.policy.sealed
+    )
+
+
+def _has_sealed_classes(core: CoalitionCore) -> bool:
+    return any(bundle.policy.sealed for each in (core, *core.coalitions) for bundle in each.policies)
+
+
+def _inherits_sealing(core: CoalitionCore, asset: str) -> bool:
+    """Check whether an asset is sealed if its inputs are. Only an entry that decides about the asset prevents that.
+
+    A wildcard entry is just a default, except for a pooled query's results, which a table definition decides about.
+    """
+    entries = filter(None, (bundle.find_asset_rule(asset) for bundle in core.policies))
+    return all(
+        is_default_entry(entry.pattern, entry.data_class) and not is_pooled_query_pattern(entry.pattern)
+        for entry in entries
+    )
+
+
+def iter_version_inputs(core: CoalitionCore, version: VersionRecord) -> Iterator[HeldVersion]:
+    """Yield a version's inputs, including those from other coalitions if this organization wrote it."""
+    yield from (
+        (core, source) for source in core.record_set.get_all(version.body.inputs, MaterializationRecord)
+    )
+    intent = core.record_set.get(version.body.intent, Intent)
+    permit = core.record_set.get(version.body.permit, Permit)
+    if intent is not None and permit is not None and version.member == core.identity.member:
+        groups = select_permitted_groups(intent.body, permit.body, version.body.asset)
+        yield from iter_permitted_inputs(core, intent, groups, among=())
+
+
+def _reaches_sealed_data(versions: Iterable[HeldVersion], *, trusts_records: bool = True) -> bool:
+    """Check whether any of the versions has a sealed class, or inherits sealing from a version that has one.
+
+    Only one version of each asset is followed upstream. That suffices for versions that were written since their
+    source was sealed, because each of them has a `seal` of its own.
+
+    Args:
+        trusts_records: Whether a version's recorded classes and `seal` count. Otherwise, only the policies do.
+    """
+    pending = list(versions)
+    followed = set[tuple[bytes, str]]()
+    while pending:
+        core, version = pending.pop()
+        asset = version.body.asset
+        if should_seal_asset(core, asset, version.header.governance if trusts_records else None):
+            return True
+        if not _inherits_sealing(core, asset):
+            continue
+        if trusts_records and version.body.seal:
+            return True
+        if (core.coalition, asset) not in followed:
+            followed.add((core.coalition, asset))
+            pending += iter_version_inputs(core, version)
+    return False
 
 
 def must_be_sealed(core: CoalitionCore, version: VersionRecord) -> bool:
     """Check whether a current policy requires a version to be sealed, in any coalition that has a record of it."""
-    if not any(
-        bundle.policy.sealed for coalition_core in core.coalitions for bundle in coalition_core.policies
-    ):
+    if not _has_sealed_classes(core):
         return False
+    records = list_records_across_coalitions(core, version)
+    if version.member == core.identity.member:
+        return _reaches_sealed_data(records)
+    # Only the writer can tell whether it has sealed a derived table in place, and it may run an earlier release.
     return any(
-        should_seal_asset(coalition_core, version.body.asset, counterpart.header.governance)
-        for coalition_core, counterpart in list_records_across_coalitions(core, version)
+        should_seal_asset(each, version.body.asset, record.header.governance) for each, record in records
+    )
+
+
+def is_asset_sealed(core: CoalitionCore, asset: str) -> bool:
+    """Check whether an asset has a sealed class, or whether any of its latest production versions inherits sealing."""
+    if not _has_sealed_classes(core):
+        return False
+    ids = [head.actuation for head in core.store.list_heads(asset, coalition=core.coalition)]
+    versions = core.record_set.get_all(ids, MaterializationRecord)
+    return should_seal_asset(core, asset, None) or _reaches_sealed_data(
+        (core, version) for version in versions
+    )
+
+
+def will_be_sealed(core: CoalitionCore, asset: str, inputs: Iterable[HeldVersion]) -> bool:
+    """Predict whether an asset will be sealed once it and its sources are written again from the same inputs."""
+    if not _has_sealed_classes(core):
+        return False
+    return should_seal_asset(core, asset, None) or (
+        _inherits_sealing(core, asset) and _reaches_sealed_data(inputs, trusts_records=False)
     )
 
 
@@ -97,13 +183,30 @@ def list_outputs_to_seal(
 
     Adoptions are excluded because they write nothing, and extracts because they are not asset versions.
     """
-    if intent.run.is_adoption:
+    record = core.record_set.get(permit.intent, Intent)
+    if intent.run.is_adoption or not _has_sealed_classes(core):
         return []
-    classes = select_permitted_groups(intent, permit, asset)
+    outputs = {output.claim.index: output for output in list_permitted_groups(intent, permit.claims)}
+    selected = [index for index, output in outputs.items() if asset in (None, output.group.asset)]
+
+    # An output can inherit sealing from earlier outputs of the same step, so decide on those first.
+    relevant = set(selected)
+    for index in sorted(outputs, reverse=True):
+        if index in relevant:
+            relevant.update(outputs[index].group.parents)
+    sealed = set[int]()
+    for index in sorted(relevant & outputs.keys()):
+        output = outputs[index]
+        inputs = iter_permitted_inputs(core, record, [output]) if record is not None else ()
+        if should_seal_asset(core, output.group.asset, output.claim.state) or (
+            _inherits_sealing(core, output.group.asset)
+            and (not sealed.isdisjoint(output.group.parents) or _reaches_sealed_data(inputs))
+        ):
+            sealed.add(index)
     return [
-        c
-        for c in classes
-        if not get_extract_source(c.group.asset) and should_seal_asset(core, c.group.asset, c.claim.state)
+        outputs[index]
+        for index in selected
+        if index in sealed and not get_extract_source(outputs[index].group.asset)
     ]
 
 

@@ -6,12 +6,16 @@ use this information to fail instead of losing the column. It never changes a pe
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 
-from comity.node.client.export_schemas import UpstreamAllowance
+from comity.attestation.policy.releases import is_class_within
+from comity.node.client.export_schemas import OUTGOING, UpstreamAllowance
 from comity.node.client.step_schemas import PermittedOutput
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.exports import has_exact_entry
+from comity.node.derived_state.results import VersionRecord
+from comity.node.derived_state.sealing import is_sealed, is_sealed_class
 from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.serialization.name_escaping import unescape_column_name
 
@@ -40,15 +44,33 @@ def add_upstream_allowances(
         personal = {unescape_column_name(name) for export in exports for name in export.personal}
         if withheld := personal.difference(output.filter_allowed_columns(personal)):
             listed = {unescape_column_name(name) for export in exports for name in export.columns}
+            data_class = _select_data_class(core, group.asset, inputs)
+            has_sealed_input = any(is_sealed(core, version) for version in inputs)
+            lacks_entry = not has_exact_entry(core, group.asset)
             allowances[group.asset] = [
                 UpstreamAllowance(
                     core.name,
                     sorted(withheld),
                     sorted(listed - withheld),
-                    lacks_entry=not has_exact_entry(core, group.asset),
+                    lacks_entry,
+                    data_class,
+                    unseals=lacks_entry and has_sealed_input and not is_sealed_class(core, data_class),
                 )
             ]
     return [
         replace(output, allowed_upstream=allowances[output.asset]) if output.asset in allowances else output
         for output in outputs
     ]
+
+
+def _select_data_class(core: CoalitionCore, asset: str, inputs: Sequence[VersionRecord]) -> str:
+    """Choose an entry's class from those that the output has or inherits, preferring sealed and narrow ones."""
+    classes = {entry.data_class for bundle in core.policies if (entry := bundle.find_asset_rule(asset))}
+    inherited = {
+        name for version in inputs if (state := version.header.governance) for name in state.data_classes
+    }
+    if not has_exact_entry(core, asset):
+        classes |= inherited
+    sealed = [name for name in classes if is_sealed_class(core, name)]
+    exported = [name for name in classes if is_class_within(name, OUTGOING)]
+    return max(sorted(sealed or exported), key=lambda name: name.count("/"), default=OUTGOING)

@@ -38,7 +38,8 @@ from comity.node.derived_state.inspections import (
     is_asset_retired,
     summarize_inspections,
 )
-from comity.node.derived_state.record_gaps import find_record_gaps
+from comity.node.derived_state.record_gaps import find_record_gaps, has_record_gap
+from comity.node.derived_state.sealing import is_asset_sealed
 from comity.node.derived_state.stricter_rules import explain_stricter_rules
 from comity.node.derived_state.versions import Version, is_adopted, is_sent_by_export, list_latest_versions
 from comity.node.messages.escaping import quote_for_shell, quote_if_needed
@@ -48,6 +49,7 @@ from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.store.head_names import build_head_name
 from comity.node.store.queries import iter_domain_assets
 from comity.node.views.exports import list_exports
+from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import AssetName
 
@@ -288,6 +290,14 @@ class StoredDataScan:
                 f" The records of these assets may be out of date too: {others}." if others else ""
             )
             problems.append(_build_problem("stored_data", sentence, _format_why_command(gaps[0])))
+        if unsealed := [asset for asset in self.warnings if _may_be_unsealed(core, asset)]:
+            sentence = (
+                "These sealed assets have been in audit mode since their latest record, so their files may be"
+                f" unencrypted: {_format_names(core, unsealed)}. End audit mode for each one and materialize it again,"
+                " which also deletes its unencrypted files from .versions."
+            )
+            command = f"comity why {quote_for_shell(format_local_asset_name(core, unsealed[0]))}"
+            problems.append(_build_problem("stored_data", sentence, command))
         if adopted := [warning["asset"] for warning in by_code["not_inspected"]]:
             sentence = (
                 "These exports were adopted and have not been inspected, so they may contain data that the policy"
@@ -297,6 +307,14 @@ class StoredDataScan:
                 _build_problem("stored_data", sentence, _format_inspect_command(core, adopted[0]))
             )
         return problems
+
+
+def _may_be_unsealed(core: CoalitionCore, asset: str) -> bool:
+    if not is_asset_sealed(core, asset):
+        return False
+    ids = [head.actuation for head in core.store.list_heads(asset, coalition=core.coalition)]
+    versions = core.record_set.get_all(ids[:EXPORT_PARTITIONS_MAX], MaterializationRecord)
+    return any(has_record_gap(core, version, "audit_mode") for version in versions)
 
 
 def collect_stored_data_status(core: CoalitionCore) -> Iterator[StoredDataStatus | None]:

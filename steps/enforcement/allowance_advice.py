@@ -37,15 +37,22 @@ def iter_allowance_advice(output: PermittedOutput, columns: Sequence[str] | None
         keep = allowance.allowed if columns is None else output.filter_allowed_columns(columns)
         asset = unescape_asset_names(output.asset)
         option = f"--coalition {shlex.quote(allowance.coalition)}"
+        warning = (
+            f"With this entry, {asset} would no longer be sealed (encrypted), unless you also add its data class to"
+            " `sealed`. "
+            if allowance.unseals
+            else ""
+        )
         yield (
             f"The coalition {allowance.coalition} withholds {', '.join(personal)} from {asset}, because"
             " `keep_personal` applies only to the upstream export. To allow it here too, run"
             f" `{REVIEW_COMMAND} {option}` in your project directory, which creates or updates your copy of the"
             f" coalition's policy (by default, {RULES_FOLDER}/{allowance.coalition}/{POLICY_FILE}). Add this entry"
             " to that file, above any other entry that matches the asset:\n\n"
-            f'[[assets]]\npattern = {quote_toml_string(asset)}\ndata_class = "outgoing"\n'
+            f"[[assets]]\npattern = {quote_toml_string(asset)}\n"
+            f"data_class = {quote_toml_string(allowance.data_class)}\n"
             f"keep = [{', '.join(map(quote_toml_string, keep))}]\n"
             f"keep_personal = [{', '.join(map(quote_toml_string, personal))}]\n\n"
-            f"Then run `comity policy publish {option}`. After your partners have signed the change, run the step"
-            " again."
+            f"{warning}Then run `comity policy publish {option}`. After your partners have signed the change,"
+            " run the step again."
         )

@@ -445,6 +445,8 @@ class AssetFolder:
                     self._archive_current_version(path)
             self._move_into_place(path, staged_path)
             moved = True
+        if moved:
+            _delete_unrecorded_plaintext(path)
         self._delete_oldest_versions(path)
         return moved
 
@@ -635,6 +637,26 @@ def _lock_parent_folder(path: Path) -> Generator[None]:
     """Lock the directory that contains `path`, so that no other process moves versions in it."""
     with translate_disk_errors(f"Cannot move {path} into place"), lock_folder(path.parent):
         yield
+
+
+def _delete_unrecorded_plaintext(path: Path) -> None:
+    """If `path` is sealed, delete its earlier files that are unencrypted and aren't the version in their sidecar.
+
+    Audit mode overwrites a file with plaintext and leaves the sidecar. No record describes that data, so no rollback
+    can need it.
+    """
+    earlier_versions = list_earlier_versions(path)
+    with contextlib.suppress(FileError):
+        if not earlier_versions or open_if_sealed(path) is None:
+            return
+        for version in earlier_versions:
+            file = _read_or_none(version)
+            if file is None or isinstance(file, SealedFile):
+                continue
+            record = read_materialization_record(version)
+            if record is not None and record.content.digest.hex() != file.digest:
+                for obsolete in (version, get_sidecar_path(version), _get_rollback_marker_path(version)):
+                    obsolete.unlink(missing_ok=True)
 
 
 def is_rolled_back(version: Path) -> bool:
