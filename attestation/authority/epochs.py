@@ -121,6 +121,8 @@ class EpochState:
 
     def is_valid_ballot_statement(self, statement: VerifiedRecord[Prepare | Commit]) -> bool:
         """Check whether a vote on the next epoch (`prepare` or `commit`) has a signing key that may cast it."""
+        if has_unreadable_certificate(statement.body):
+            return False
         encoded_certificate = statement.body.certificate
         certificate = decode_record(encoded_certificate) if encoded_certificate else None
         return self.can_sign_ballot(statement.member, statement.header.key, statement.root_key, certificate)
@@ -136,6 +138,16 @@ class EpochState:
     def get_organization_key_ids(self, member: str) -> frozenset[bytes]:
         entry = self.members.get(member)
         return frozenset(compute_key_id(key) for key in entry.keys) if entry else frozenset()
+
+
+def has_unreadable_certificate(vote: Prepare | Commit) -> bool:
+    """Check whether a vote on the next epoch has a `certificate` field that isn't a well-formed record."""
+    try:
+        if vote.certificate:
+            decode_record(vote.certificate)
+    except DecodeError:
+        return True
+    return False
 
 
 def find_next_epoch(epoch: EpochState, epochs: Mapping[bytes, EpochState]) -> EpochState | None:

@@ -10,7 +10,7 @@ Spec: docs/spec/bundle.md section 3.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache, reduce
 from itertools import pairwise
@@ -58,6 +58,7 @@ from comity.protocol.decision_inputs.record_dependencies import collect_request_
 from comity.protocol.errors import DecodeError, VerificationError
 from comity.protocol.exchange.bundle import Bundle, decode_bundle
 from comity.protocol.serialization.encoding import encode
+from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import get_member_id
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 from comity.protocol.serialization.verified import (
@@ -382,11 +383,7 @@ def _verify_records(bundle: Bundle, epochs: Iterable[EpochState]) -> RecordSet:
     record_set = RecordSet({b"": max(Edition)}, validates=False)
     for state in epochs:
         record_set.adopt_epoch(state.verified.record, commits=state.commits)
-    # Add certificates and credentials first, so that no record has to wait for the record that authorizes its key.
-    authorities = [
-        record for record in bundle.records if record.header.kind in ("node_certificate", "credential")
-    ]
-    admission = record_set.admit((*authorities, *bundle.records))
+    admission = record_set.admit(_sort_authorities_first(bundle.records))
     if admission.rejected:
         record, problem = admission.rejected[0]
         if isinstance(problem, VerificationError):
@@ -400,6 +397,23 @@ def _verify_records(bundle: Bundle, epochs: Iterable[EpochState]) -> RecordSet:
             waiting,
         )
     return record_set
+
+
+def _sort_authorities_first(records: Sequence[SignedRecord]) -> list[SignedRecord]:
+    """Put each certificate and credential before the records that it authorizes, including delegated credentials.
+
+    No record of a valid bundle then has to wait in the record set's buffer, which has a size limit.
+    """
+    waiting: dict[bytes | None, list[SignedRecord]] = {}
+    for record in records:
+        if record.header.kind in ("node_certificate", "credential"):
+            waiting.setdefault(record.header.authority, []).append(record)
+    authorities = waiting.pop(None, [])
+    index = 0
+    while index < len(authorities):
+        authorities += waiting.pop(authorities[index].id, ())
+        index += 1
+    return [*authorities, *records]
 
 
 def _require_exact_dependencies(bundle: Bundle, record_set: RecordSet, epochs: _Epochs) -> _Records:
@@ -477,6 +491,9 @@ def _list_permit_inputs(permit: Permit, records: _Records) -> tuple[bytes, ...]:
     intent = records[permit.intent].body
     vote_request = records[permit.ask].body
     if not isinstance(intent, Intent) or not isinstance(vote_request, VoteRequest):
+        return ()
+    if vote_request.intent != permit.intent:
+        # The bundle has the inputs of the vote request's intent only. The permit fails later, with `ask_mixed`.
         return ()
     classes = [intent.classes[claim.index] for claim in permit.claims if claim.index < len(intent.classes)]
     input_ids = {input_id for group in classes for input_id in group.collect_input_ids()}

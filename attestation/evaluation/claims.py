@@ -168,8 +168,12 @@ class PermittedPartition(PermittedGroup):
 
 
 def list_permitted_groups(intent: Intent, claims: Iterable[Claim]) -> list[PermittedGroup]:
-    """Return the groups of an intent's outputs that a valid permit allows, each with its part of the permit."""
-    return [PermittedGroup(intent.classes[claim.index], claim) for claim in claims]
+    """Return the groups of an intent's outputs that a valid permit allows, each with its part of the permit.
+
+    A stored permit may be invalid, so a claim on a group that the intent doesn't have is skipped.
+    """
+    groups = intent.classes
+    return [PermittedGroup(groups[claim.index], claim) for claim in claims if claim.index < len(groups)]
 
 
 def iter_permitted_partitions(

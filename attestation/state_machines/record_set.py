@@ -17,7 +17,12 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Final, NamedTuple, cast, overload
 
-from comity.attestation.authority.epochs import EpochState, verify_genesis, verify_successor
+from comity.attestation.authority.epochs import (
+    EpochState,
+    has_unreadable_certificate,
+    verify_genesis,
+    verify_successor,
+)
 from comity.attestation.authority.verification import KeyDirectory, verify_record
 from comity.attestation.authority.waiting_records import WaitingRecords
 from comity.attestation.evaluation.adverse import get_allowed_revokers
@@ -39,11 +44,13 @@ from comity.protocol.bodies.contradictions import (
 )
 from comity.protocol.bodies.governance import (
     Comment,
+    Commit,
     Credential,
     Epoch,
     NodeCertificate,
     OwnerPolicy,
     Policy,
+    Prepare,
     Taxonomy,
 )
 from comity.protocol.decision_inputs.editions import Edition, find_limit_violation, select_engine
@@ -51,7 +58,7 @@ from comity.protocol.decision_inputs.governance_index import REVOKING_KINDS, Gov
 from comity.protocol.decision_inputs.launch_tickets import MemberTicket, is_second_run
 from comity.protocol.decision_inputs.unread_records import decode_header_summary
 from comity.protocol.decision_inputs.vouchers import Voucher
-from comity.protocol.errors import DecodeError, LocalProtocolError, VerificationError
+from comity.protocol.errors import DecodeError, LocalProtocolError, StoreError, VerificationError
 from comity.protocol.limits import ADVERSE_PER_VOTE_MAX, VOTE_REQUEST_AHEAD_S
 from comity.protocol.serialization.body_decoding import B
 from comity.protocol.serialization.encoding import CanonicalStruct, encode
@@ -179,6 +186,10 @@ class RecordSet:
         """A predicate for whether this member temporarily distrusts one of its own credentials, because its node was
         restored from a backup. It doesn't affect evaluations.
         """
+        self.report_internal_error: Callable[[SignedRecord, Exception], None] = lambda *_: None
+        """A callback for a record that was rejected because reading it raised an unexpected exception."""
+        self.ignored: dict[bytes, SignedRecord] = {}
+        """The validly signed but malformed records that an earlier release stored, by ID. They have no effect."""
         self.local_member = ""
         """The member whose node owns this record set, or an empty string if no node does."""
         self._new_records = NewRecordIndex()
@@ -404,7 +415,7 @@ class RecordSet:
 
         A record is buffered (parked) until the certificate or credential for its signing key arrives. Records that are
         already in memory are skipped. The result reports the following as rejected: epoch records, records from other
-        coalitions, and records that fail a check.
+        coalitions, and records that fail a check. One record's failure never affects the others.
 
         Args:
             source: the sender of the records. If a sender has too many buffered records, its oldest are dropped.
@@ -426,21 +437,25 @@ class RecordSet:
             if problem is not None:
                 rejected.append((record, problem))
                 continue
-            missing_authority = self._find_missing_authority(record)
-            if missing_authority is not None:
-                self._parking.enqueue(record, sender, missing_authority)
-                parked.append(record)
-                continue
             try:
+                missing_authority = self._find_missing_authority(record)
+                if missing_authority is not None:
+                    self._parking.enqueue(record, sender, missing_authority)
+                    parked.append(record)
+                    continue
                 verified = verify_record(record, self.directory, verified_before=was_verified)
-                if not already_validated:
-                    self._require_readable(verified)
-                    if self._must_compile_rules(verified):
-                        validate_policy_rules(verified)
+                self._require_usable(verified, is_stored=already_validated)
+                self._index_record(verified)
             except (VerificationError, DecodeError) as exc:
                 rejected.append((record, exc))
                 continue
-            self._index_record(verified)
+            except StoreError:
+                # The disk failed, not the record, so the node must stop.
+                raise
+            except Exception as exc:  # noqa: BLE001  a bug that one record triggers must not affect the others
+                self.report_internal_error(record, exc)
+                rejected.append((record, DecodeError(f"reading the record raised {type(exc).__name__}")))
+                continue
             admitted.append(verified)
             if isinstance(verified.body, NodeCertificate | Credential):
                 self.directory.add_certified_key(verified)
@@ -495,6 +510,29 @@ class RecordSet:
         if self.peek(verified.id) is None:
             self._index_record(verified)
 
+    def _require_usable(self, record: AnyRecord, *, is_stored: bool) -> None:
+        """Raise `DecodeError` if a validly signed record can't be used. This runs before any index changes.
+
+        Args:
+            is_stored: whether an earlier process accepted the record, and so has checked its limits and rules.
+        """
+        body = record.body
+        # A vote in an unknown epoch is accepted, as in earlier releases. `BallotTracker` never counts it.
+        if (
+            self._validates
+            and isinstance(body, Prepare | Commit)
+            and record.header.subject == (body.epoch,)
+            and has_unreadable_certificate(body)
+            and self.has_epoch(body.previous)
+        ):
+            if is_stored:
+                self.ignored[record.id] = record.record
+            raise DecodeError("the certificate in the ballot vote is not a record")
+        if not is_stored:
+            self._require_readable(record)
+            if self._must_compile_rules(record):
+                validate_policy_rules(record)
+
     def _must_compile_rules(self, record: AnyRecord) -> bool:
         """Check whether the rules in `record` must compile before the record is admitted.
 
@@ -545,6 +583,11 @@ class RecordSet:
 
     def _index_record(self, verified: AnyRecord) -> None:
         header = verified.header
+        # These two indexes decode embedded records. They come first, so that a failure leaves the record unknown.
+        if header.kind in ("prepare", "commit"):
+            self.ballots.add(verified)
+        if self._validates and has_body_type(verified, MisbehaviorProof):
+            self.accusations.add(verified, self.directory)
         if verified.record.kind.select_log(header.outcome) == "governance":
             self.state.add(verified)
         else:
@@ -557,8 +600,6 @@ class RecordSet:
                     self._remove_from_indexes(oldest)
         if self._validates:
             self._index_and_find_contradictions(verified)
-        if header.kind in ("prepare", "commit"):
-            self.ballots.add(verified)
         if header.kind == "comment":
             for subject in header.subject:
                 comment_ids = self._comment_ids.setdefault((subject, verified.member), [])
@@ -613,8 +654,6 @@ class RecordSet:
             self._record_contradiction(verified, min(version_ids))
             self._record_contradiction(verified, max(version_ids))
         self.launches.add(verified)
-        if has_body_type(verified, MisbehaviorProof):
-            self.accusations.add(verified, self.directory)
         self.acknowledgments.add(verified)
         self._new_records.add(verified)
 

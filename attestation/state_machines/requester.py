@@ -91,8 +91,8 @@ vote. A single lost message is common.
 """
 
 FAST_RETRIES_MAX: Final = 5
-"""The maximum number of early retries per intent for a member that reports that it is starting or lacks part of the
-lineage.
+"""The maximum number of early retries per intent and epoch for a member that reports that it is starting or lacks
+part of the lineage.
 
 Without a limit, a dishonest member could report this indefinitely.
 """
@@ -105,7 +105,9 @@ members, four of them dishonest, these retries use 12 of the 50 requests.
 CACHED_FINISHED_INTENTS_MAX: Final = 64
 """How many of the most recently used finished intents stay in memory. The others are loaded on demand."""
 
-_TRANSIENT_DECLINE_CODES: Final = frozenset({"epoch_changing", "epoch_other", "starting"})
+_TRANSIENT_DECLINE_CODES: Final = frozenset(
+    {"epoch_changing", "epoch_other", "governance_missing", "starting"}
+)
 """The decline codes of members that will be able to vote again within a few seconds."""
 
 
@@ -433,6 +435,9 @@ class Requester:
             return (WakeAt(tracked.next_request_at),)
         request_records = gather_supporting_records(tracked.intent, self._record_set, t, tracked.offered)
         epoch = self._record_set.epoch
+        if tracked.is_from_earlier_epoch(epoch.id):
+            # Members learn of each epoch at different times, which shouldn't slow down the retries in later epochs.
+            tracked.fast_retries = 0
         vote_request = self._sign_intent_record(
             tracked, request_records.build_vote_request(tracked.intent.id, epoch, t), t
         )
@@ -727,7 +732,6 @@ class Requester:
         reachable = set(members)
         new_records = self._record_set.drain_new_records()
         tracked_intents = self.list_active_intents()
-        epoch = self._record_set.epoch.id
         self._turn += 1
         for number, tracked in enumerate(tracked_intents):
             # Always recheck one intent in rotation, because the passage of time also changes which records are valid.
@@ -738,7 +742,7 @@ class Requester:
                 or reachable
                 or in_turn
                 or new_records.may_affect(tracked)
-                or tracked.is_from_earlier_epoch(epoch)
+                or self._predates_current_policies(tracked)
             ):
                 tracked.newly_reachable = reachable | (tracked.newly_reachable or set())
         return self._apply_updates_to_batch(now)
@@ -770,11 +774,20 @@ class Requester:
         has_reconnected = self._count_reconnections(tracked, reachable)
         if (
             has_reconnected
-            or tracked.is_from_earlier_epoch(self._record_set.epoch.id)
+            or self._predates_current_policies(tracked)
             or self._has_evaluation_changed(now, tracked)
         ):
             return self._schedule_vote_request(now, tracked)
         return ()
+
+    def _predates_current_policies(self, tracked: TrackedIntent) -> bool:
+        """Check whether this node has the current epoch's policies, but lacked them at the intent's last vote request.
+
+        An epoch arrives before its policies. A request in between would only be declined, and extend the backoff.
+        """
+        was_lacking = tracked.declined.get(self._identity.member) == "governance_missing"
+        is_outdated = was_lacking or tracked.is_from_earlier_epoch(self._record_set.epoch.id)
+        return is_outdated and self._record_set.get_governance() is not None
 
     def _count_reconnections(self, tracked: TrackedIntent, reachable: set[str]) -> bool:
         """Count reconnections by members that haven't voted on an intent, and return whether any was counted.

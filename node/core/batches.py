@@ -14,7 +14,6 @@ from typing import Final
 import structlog
 
 from comity.attestation.state_machines.record_set import AdmissionResult, RecordSet
-from comity.protocol.errors import StoreError
 from comity.protocol.limits import FRAME_BYTES_MAX
 from comity.protocol.serialization.envelope import SignedRecord, decode_record, peek_record_id
 from comity.protocol.serialization.kinds import list_kinds_with_trait
@@ -88,32 +87,11 @@ def decode_next_batch(
     return batch, position
 
 
+def log_internal_error(record: SignedRecord, error: Exception) -> None:
+    """Log that a record was rejected because reading it raised an unexpected exception."""
+    log.error("record_unbearable", record=record.id.hex(), member=record.header.member, exc_info=error)
+
+
 def admit_records_safely(record_set: RecordSet, offered: list[SignedRecord], source: str) -> AdmissionResult:
-    """Verify records and add them to the record set, logging and skipping any record that causes a crash."""
-    try:
-        return record_set.admit(offered, source)
-    except StoreError:
-        # The disk failed, not a record, so the node must stop.
-        raise
-    except Exception:
-        log.exception("record_unbearable")
-    admissions: list[AdmissionResult] = []
-    for record in offered:
-        try:
-            admissions.append(record_set.admit([record], source))
-        except StoreError:
-            raise
-        except Exception:
-            log.exception("record_unbearable", record=record.id.hex(), member=record.header.member)
-    # The records that the first attempt admitted are already in the record set, but they still have to be stored.
-    already_admitted = (
-        verified for record in offered if (verified := record_set.peek(record.id)) is not None
-    )
-    admitted = {r.id: r for r in already_admitted}
-    for admission in admissions:
-        admitted.update((r.id, r) for r in admission.admitted)
-    return AdmissionResult(
-        tuple(admitted.values()),
-        tuple(r for admission in admissions for r in admission.parked),
-        tuple(r for admission in admissions for r in admission.rejected),
-    )
+    """Verify records and add them to the record set, which rejects any record that causes a crash."""
+    return record_set.admit(offered, source)

@@ -21,7 +21,7 @@ from comity.attestation.state_machines.ticket_runs import RUNS_PER_TICKET_MAX
 from comity.node.client.coalition_choice import CoalitionMembership, MembershipStatus
 from comity.node.client.problems import RequestRefusedError
 from comity.node.clock import Clock
-from comity.node.core.batches import split_into_frames
+from comity.node.core.batches import log_internal_error, split_into_frames
 from comity.node.core.covered_assets import CoalitionCoverage
 from comity.node.core.identity import NodeIdentity
 from comity.node.core.node_state import NodeState
@@ -95,6 +95,7 @@ class BaseCore(ABC):
             self._load_ticket_records,
         )
         self.record_set.local_member = identity.member
+        self.record_set.report_internal_error = log_internal_error
         for number, record in enumerate(epochs):
             # The first epoch takes effect immediately, because the node needs an epoch to start with.
             commits = _iter_stored_commits(store, record.id) if number else ()

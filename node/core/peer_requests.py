@@ -233,10 +233,12 @@ def _build_governance_page(core: CoalitionCore, request: FeedFrame) -> PageFrame
     commits_by_epoch = {state.id: state.commits for state in core.record_set.chain} if epochs else {}
     chain = [record for epoch in epochs for record in (*commits_by_epoch.get(epoch.id, ()), epoch)]
     chain += [] if more else [draft.record for draft in core.epoch_chooser.drafts]
+    # A malformed record isn't passed on, because it would disable a peer that runs an earlier release.
+    ignored = core.record_set.ignored
     return PageFrame(
         incarnation=store.incarnation,
         position=page.next,
-        records=tuple(r.to_bytes() for r in page.records if r.header.kind != "epoch"),
+        records=tuple(r.to_bytes() for r in page.records if r.header.kind != "epoch" and r.id not in ignored),
         epochs=tuple(record.to_bytes() for record in chain),
         more=more,
     )

@@ -198,15 +198,14 @@ def _find_latest_valid_credential(
 ) -> bytes | None:
     """Return the ID of the newest credential that is currently valid, or `None`.
 
-    A credential with an authority class that is not in the taxonomy would be refused, so it is chosen only as a last
-    resort.
+    A credential would be refused if it has an authority class that the taxonomy lacks or reserves to other members, so
+    such a credential is chosen only as a last resort.
     """
     now = core.clock.now()
     revoked = _get_automation_credentials(core).revoked
     governance = core.record_set.get_governance()
-    known_classes = (
-        {entry.name for entry in governance.taxonomy.classes} if governance is not None else set[str]()
-    )
+    classes = governance.taxonomy.classes if governance is not None else ()
+    issuable = {entry.name for entry in classes if not entry.issuers or core.identity.member in entry.issuers}
     fallback: bytes | None = None
     for record in newest_first:
         if record.id in revoked or not record.body.not_before <= now < record.body.not_after:
@@ -214,7 +213,7 @@ def _find_latest_valid_credential(
         state = get_revocation_status(core, record)
         if state == "revoked":
             revoked.add(record.id)
-        elif not state and known_classes.issuperset(record.body.classes):
+        elif not state and issuable.issuperset(record.body.classes):
             return record.id
         elif not state and fallback is None:
             fallback = record.id

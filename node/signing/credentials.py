@@ -35,6 +35,7 @@ from comity.node.signing.context import (
     now,
     qualify_subject,
 )
+from comity.node.signing.known_names import load_known_names
 from comity.protocol.bodies.governance import Credential, NodeCertificate, PublicKey, Revocation
 from comity.protocol.decision_inputs.extracts import build_extract_id
 from comity.protocol.errors import ConfigError
@@ -107,8 +108,8 @@ def sign_credential(
         key: the delegator's private key.
 
     Raises:
-        ConfigError: if a value is invalid, or the credential would grant more than the delegator has. The message
-            specifies the limit that was exceeded.
+        ConfigError: if a value is invalid, a class is reserved to other members, or the credential would grant more
+            than the delegator has. The message specifies the limit that was exceeded.
         NodeError: if the delegator's credential has to be looked up on the node, and the node doesn't respond.
     """
     _require_delegator_options_together(under, key)
@@ -118,6 +119,7 @@ def sign_credential(
         _require_issuing_key(signing, delegator_credential)
     else:
         identity = signing.load_organization_identity(organization_key, signing.read_coalition_id())
+        _require_issuable_classes(signing, identity.member, options.classes)
     qualify = partial(qualify_asset_pattern, member=identity.member, domains=signing.read_member_domains())
     write_patterns = [qualify(text) for text in options.assets or (() if options.reads else ("**",))]
     read_patterns = [qualify(text, of_everybody=True) for text in options.reads]
@@ -147,6 +149,20 @@ def sign_credential(
         "credential", body, now(), name=body.subject, number=generate_sequence_number()
     )
     return record, body
+
+
+def _require_issuable_classes(signing: SigningContext, member: str, classes: Sequence[str]) -> None:
+    """Raise `ConfigError` if the taxonomy reserves one of the authority classes to other members."""
+    known = load_known_names(signing)
+    for name in classes:
+        issuers = known.issuers.get(name) if known is not None else None
+        if issuers and member not in issuers:
+            edit = "Remove" if len(set(classes)) > 1 else "Specify another class instead of"
+            raise ConfigError(
+                f"The taxonomy lets only {', '.join(issuers)} issue the authority class {name}, so every request"
+                f" under this credential would be refused. {edit} `--class {name}`. An issuer can then add the"
+                f" class with `comity credential certify CREDENTIAL --class {name}`."
+            )
 
 
 def build_node_credential(signing: SigningContext, options: CredentialOptions) -> Credential:

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import contextlib
 import difflib
-from collections.abc import Iterable
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -38,6 +38,8 @@ class KnownNames:
     purposes: tuple[str, ...]
     data_classes: tuple[str, ...]
     patterns: tuple[str, ...]
+    issuers: Mapping[str, Sequence[str]] = field(default_factory=dict[str, Sequence[str]])
+    """The members that may issue each authority class. An empty list means all members."""
 
     def list_class_warnings(self, names: Iterable[str]) -> list[str]:
         return _list_unknown_name_warnings("class", "the active taxonomy", names, self.classes)
@@ -180,6 +182,7 @@ def _extract_names_from_response(coalition: Coalition) -> KnownNames:
         purposes=tuple(sorted({row["name"] for policy in policies for row in policy.get("purposes", ())})),
         data_classes=tuple(sorted({rule["data_class"] for rule in rules})),
         patterns=tuple(sorted({rule["pattern"] for rule in rules})),
+        issuers={row["name"]: row["issuers"] for row in coalition["authority_classes"]},
     )
 
 
@@ -204,6 +207,7 @@ def extract_names_from_coalition_file(file: CoalitionFile) -> KnownNames | None:
         purposes=tuple(sorted({purpose.name for policy in policies for purpose in policy.purposes})),
         data_classes=tuple(sorted({rule.data_class for policy in policies for rule in policy.assets})),
         patterns=tuple(sorted({rule.pattern for policy in policies for rule in policy.assets})),
+        issuers={entry.name: entry.issuers for entry in taxonomy.classes} if taxonomy is not None else {},
     )
 
 

@@ -25,6 +25,7 @@ from comity.protocol.errors import ConfigError, StoreError
 
 if TYPE_CHECKING:
     from comity.node.signing.context import SigningContext
+    from comity.protocol.serialization.envelope import SignedRecord
 
 app = create_command_group(
     "owner-policy", "Set how your organization consents to the use of data that it owns."
@@ -80,6 +81,7 @@ def publish_owner_policy(
     warnings += rule_warnings
     risks += (text for text, is_unmatched in rule_warnings.items() if is_unmatched)
     print_warnings(warnings, strict=strict)
+    _require_permit_rules(signed, rules)
     if risks and not yes:
         confirm_risk(
             at, f"This policy may not protect what you intend: {join_messages(risks).removesuffix('.')}."
@@ -91,6 +93,21 @@ def publish_owner_policy(
     default_note = "" if "*" in classes else "; all other classes are live, so each use requires your vote"
     message = f"Owner policy for {identity.member}: {', '.join(consent)}{default_note}."
     deliver_and_report(signing, signed, out, message, as_json=at.as_json, warnings=warnings)
+
+
+def _require_permit_rules(signed: SignedRecord, path: Path | None) -> None:
+    """Raise `ConfigError` if an owner policy has rules but permits no step, as happens if all rules are `forbid`."""
+    from comity.attestation.policy.rules import compile_rules
+    from comity.protocol.bodies.governance import OwnerPolicy
+    from comity.protocol.serialization.body_decoding import decode_body
+
+    text = decode_body(signed, OwnerPolicy).rules
+    if text and not any(rule.effect == "permit" for rule in compile_rules(text).materialize.rules):
+        raise ConfigError(
+            f"No rule in {path} permits a step, so every step that uses your data would be refused, including"
+            " your own. To allow whatever your `forbid` rules and the coalition's policies don't forbid, add this"
+            ' line to the file: `@id("owner-default") permit(principal, action, resource);`'
+        )
 
 
 def _iter_published_rules(signing: SigningContext, member: str) -> Iterator[str]:
