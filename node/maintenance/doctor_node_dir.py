@@ -16,7 +16,7 @@ import msgspec
 
 from comity.attestation.authority.epochs import compute_quorum_size
 from comity.attestation.authority.signing import compute_key_id
-from comity.attestation.bundles.engine_ids import ENGINES
+from comity.attestation.bundles.engine_ids import ENGINES, NEWEST_EDITION
 from comity.node.client.audit_mode_file import read_audit_mode_patterns
 from comity.node.client.expiry_schemas import RENEWAL_WINDOW_S
 from comity.node.client.key_transport import import_crypto_module
@@ -31,6 +31,7 @@ from comity.node.coalition.governance_files import read_policy
 from comity.node.coalition.memberships import find_unavailable_alternative, list_active_memberships
 from comity.node.coalition.name_warnings import check_epoch_policies
 from comity.node.coalition.next_epoch_drafts import get_ballot_key
+from comity.node.maintenance.doctor_edition import build_edition_finding
 from comity.node.maintenance.doctor_findings import (
     DoctorContext,
     DoctorFinding,
@@ -431,15 +432,17 @@ def check_certificate(context: DoctorContext) -> list[DoctorFinding]:
 
 
 def check_evaluation_engine(context: DoctorContext) -> list[DoctorFinding]:
-    """Check that the current epoch accepts one of the evaluation engines in this version of Comity."""
+    """Check that the current epoch accepts one of this version's evaluation engines, and warn if it is an old one."""
     if context.file is None:
         return [build_skipped_finding("engine", "Requires an established coalition.")]
     accepted = decode_epoch(context.file.epochs[-1]).engines
     if any(digest in ENGINES for digest in accepted):
-        text = (
-            f"The node uses evaluation engine {select_engine(accepted, ENGINES)[0].hex()[:16]}, which the"
-            " current epoch accepts."
-        )
+        engine, edition = select_engine(accepted, ENGINES)
+        if edition < NEWEST_EDITION:
+            return [
+                build_edition_finding(context, edition, has_partners=len(context.file.current_members) > 1)
+            ]
+        text = f"The node uses evaluation engine {engine.hex()[:16]}, which the current epoch accepts."
         return [build_ok_finding("engine", text)]
     listed, known = (", ".join(digest.hex()[:16] for digest in engines) for engines in (accepted, ENGINES))
     problem = (

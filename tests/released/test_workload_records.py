@@ -21,11 +21,13 @@ from comity.node.client import (
 )
 from comity.node.node_dir.config import read_config, write_config
 from comity.node.store.tables import iter_schema_statements
+from comity.protocol.decision_inputs.editions import Edition
 from command_line import run_comity
 from in_process_nodes import build_clean_environment
 from memory_coalition import NORTH, SOUTH
 from organizations import CONTEXT, DIGEST, run_organizations
 from ports import find_free_ports
+from study_coalitions import use_founding_edition
 from system_tools import TOOL_TIMEOUT_S
 from trusted_workload import RUNS, TrustedWorkload
 from workload_issuer import run_workload_issuer
@@ -67,7 +69,11 @@ def commit_version(client):
 
 
 def test_released_node_and_verifier_accept_workload_observations(released_environment, tmp_path):
-    with run_organizations(names=(NORTH, SOUTH), gossip=False) as members, run_workload_issuer() as issuer:
+    with (
+        use_founding_edition(Edition.SIXTH),
+        run_organizations(names=(NORTH, SOUTH), gossip=False) as members,
+        run_workload_issuer() as issuer,
+    ):
         new, old = members.values()
         new.kill()
         old.kill()

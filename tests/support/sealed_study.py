@@ -17,7 +17,13 @@ from study_coalitions import INSTITUTE, NORTH, StudyHarness, StudyMember, build_
 
 MARKER = "Ada_zq"
 RELEASED = f"{NORTH}/released"
-ASSETS = {"*/patients": "health/raw", "*/released": "health", "*/drafts/**": "health", "*/**": "open"}
+ASSETS = {
+    "*/patients": "health/raw",
+    "*/released": "health",
+    "*/drafts/**": "health",
+    "*/pooled": "open",
+    "*/**": "open",
+}
 UNSEALED_POLICY = build_policy_toml(ASSETS)
 SEALED_POLICY = 'sealed = ["health"]\n' + UNSEALED_POLICY
 EACH_VERSION = (

@@ -188,7 +188,7 @@ def invite(
     not respond, the coalition is not created.
 
     The policy generated from --asset is closed, so it exports only allowlisted columns. If a member of the
-    new coalition runs Comity 0.4, which has no allowlists, the invitation fails unless you pass --open.
+    new coalition runs Comity 0.4, which has no allowlists, the invitation fails.
 
     With --json, the command prints one line for each stage of the invitation: `invited`, `arrived`, and then
     either `joined` or `proposed`. If you also pass --member, the stages are `invited`, `arrived`, `gathered`,

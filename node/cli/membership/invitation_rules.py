@@ -145,7 +145,7 @@ class NewCoalitionSpec:
                 raise ConfigError(f"{refusal} does not support a setting in the policy. {remedy}") from exc
             warning = (
                 f"The coalition will use edition {edition} of the evaluation rules, because of the older version"
-                f" of Comity used by {outdated}. `comity doctor` lists the protections that this edition lacks."
+                f" of Comity used by {outdated}. `comity node doctor` lists the protections that this edition lacks."
                 " After they upgrade, run `comity coalition upgrade`."
             )
             print_warnings([warning], strict=False)
