@@ -199,6 +199,8 @@ class EvaluationContext:
         expected_voucher_entries: identifiers of the inputs from other coalitions that a dry run assumes will get a
             voucher. Always empty for a real vote.
         uses_newest_weights: whether to compute weights as the newest edition does. Always false for a real vote.
+        protected_owner: the owner for whose data to count approvals and reviews as the newest edition does. Always
+            empty for a real vote.
     """
 
     governance: Governance
@@ -211,6 +213,7 @@ class EvaluationContext:
     assumed_needs: AssumedNeeds = AssumedNeeds()
     expected_voucher_entries: frozenset[bytes] = frozenset()
     uses_newest_weights: bool = False
+    protected_owner: str = ""
 
     def build_reporting_rights(self) -> ReportingRights:
         governance = self.governance

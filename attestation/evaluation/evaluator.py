@@ -35,7 +35,7 @@ from comity.attestation.authority.findings import (
     shorten_record_id,
 )
 from comity.attestation.evaluation.adverse import NO_ADVERSE_EFFECTS, AdverseEffects, evaluate_adverse_records
-from comity.attestation.evaluation.approvals import evaluate_approvals
+from comity.attestation.evaluation.approvals import evaluate_approvals, list_approvers
 from comity.attestation.evaluation.certifications import add_certified_classes, get_certified_class
 from comity.attestation.evaluation.crossing import (
     ValidVouchers,
@@ -80,6 +80,7 @@ from comity.attestation.evaluation.reviews import (
     list_code_statements,
     select_code_statements,
 )
+from comity.attestation.evaluation.step_signers import StepSigners
 from comity.attestation.evaluation.tally import has_too_many_restrictions
 from comity.attestation.evaluation.weighting import (
     CONTINUITY_AGE_S,
@@ -152,6 +153,7 @@ class _RequestFacts:
     appraisal: EvidenceResult
     approvals: frozenset[str]
     approval_findings: tuple[Finding, ...]
+    approvers: tuple[CredentialChain, ...]
     policies: Mapping[str, VerifiedRecord[OwnerPolicy]]
     statements: Mapping[bytes | None, list[SignedStatement]]
     """The authorship and review statements, grouped by the code digests that they may apply to."""
@@ -330,6 +332,9 @@ def _build_request_facts(context: EvaluationContext, adverse: AdverseEffects) ->
         appraisal=appraisal,
         approvals=approvals | context.assumed_needs.approvals,
         approval_findings=approval_findings,
+        approvers=list_approvers(
+            intent, valid_chain, dependency_records, governance.epoch, governance.taxonomy, t
+        ),
         policies=find_latest_owner_policies(dependency_records, governance.epoch),
         statements=code_statements,
         vouchers=vouchers,
@@ -501,6 +506,7 @@ def _evaluate_group(
     findings.extend(_check_state_limits(owners, sources))
     weight, supports = _compute_weight(facts, inputs, sources)
     code, code_statements = _build_code_facts(facts, group, sources)
+    reviewers = tuple(review.chain for review in _select_valid_statements(facts, group).reviews)
     request = PartitionGroupFacts(
         context=context,
         group=group,
@@ -516,6 +522,7 @@ def _evaluate_group(
         inherited_classes=compute_output_classes(context, group, sources, facts.dependency_records),
         code=code,
         vouched=not unvouched,
+        signers=StepSigners(facts.approvers, reviewers, context.protected_owner),
     )
     # Without a valid credential chain, a finding already blocks this group, so no policy is evaluated.
     evaluations = evaluate_policies(request) if facts.chain is not None else ()

@@ -167,6 +167,11 @@ def build_step_response(
     if any(need.code == VOUCHER for need in needs):
         causes += map(convert_cause_to_reason, core.voucher_state.get_intent_causes(core, tracked.intent))
     causes += build_decline_causes(list_declined_approvals(core, tracked.intent, approval_classes))
+    causes += (
+        convert_cause_to_reason(Cause(code="owner_must_approve", parameters={"member": member}))
+        for member, code in sorted(tracked.declined.items())
+        if code == "owner_must_approve"
+    )
     causes += list_unconfirmed_approver_causes(
         core, approval_classes or [need.code for need in needs if need.code == "code_review"]
     )
