@@ -66,6 +66,7 @@ from comity.node.core.crossings import (
     find_retained_rows_source,
     iter_cross_coalition_inputs,
 )
+from comity.node.core.extract_reports import resend_extract_records
 from comity.node.core.heads import iter_new_heads
 from comity.node.core.identity import NodeIdentity
 from comity.node.core.intent_state import decode_intent_state
@@ -156,6 +157,7 @@ class CoreCallbacks:
         handle_voucher_request: responds to a carrier that requests this member's signature on a voucher.
         can_roll_back_to: checks whether an earlier version may be restored by a rollback.
         find_recipients_awaiting_consent: returns, by shared asset, the recipients that need a given member's consent.
+        has_outdated_input: checks whether a partner's intent reads data that this organization no longer shares.
     """
 
     read_audit_mode: Callable[[], AuditModePatterns]
@@ -164,6 +166,7 @@ class CoreCallbacks:
     handle_voucher_request: Callable[[CoalitionCore, VoucherRequestFrame], RecordsFrame | DeclineFrame]
     can_roll_back_to: Callable[[CoalitionCore, VerifiedRecord[MaterializationRecord]], bool]
     find_recipients_awaiting_consent: Callable[[CoalitionCore, str], Mapping[str, tuple[str, ...]]]
+    has_outdated_input: Callable[[CoalitionCore, VerifiedRecord[Intent]], bool] = lambda _, __: False
 
 
 class CoalitionCore(BaseCore):
@@ -230,7 +233,13 @@ class CoalitionCore(BaseCore):
         load_stored_vouchers(self)
         self.epoch_chooser = EpochChooser(self)
         self.restore_state = RestoreState(self)
-        self.voter = Voter(signing_identity, self.record_set, clock.started, sync_first=catches_up)
+        self.voter = Voter(
+            signing_identity,
+            self.record_set,
+            clock.started,
+            sync_first=catches_up,
+            has_outdated_input=lambda intent: self.callbacks.has_outdated_input(self, intent),
+        )
         load = partial(load_finished_intent, store, self.record_set, signing_identity)
         self.requester = Requester(signing_identity, self.record_set, clock.started, load)
 
@@ -760,6 +769,7 @@ class CoalitionCore(BaseCore):
         )
         send_certifications(self, members)
         send_vouchers(self, members)
+        resend_extract_records(self, members)
         self.dispatch_requester_event(UpdatesArrived(members))
 
     def dispatch_requester_event(self, event: Event) -> None:

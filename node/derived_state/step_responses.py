@@ -93,6 +93,10 @@ PENDING_OUTCOMES: Final = frozenset({"defer", "held"})
 _EXPIRED_CAUSE: Final = CodedReason(
     "intent_expired", message="the intent expired because it was retried too many times or waited too long"
 )
+_OUTDATED_INPUT_MESSAGE: Final = (
+    "{0} does not vote, because its current policy withholds data that is in one of the step's inputs. Ask {0} to"
+    " materialize its table again, materialize any inputs that you derived from that table, and rerun the step"
+)
 WITHDRAWN_CAUSE: Final = convert_cause_to_reason(Cause(code="intent_revoked", parameters={"kind": "intent"}))
 """The cause reported for a withdrawn intent. Voters report the same cause."""
 UNGOVERNED_RESPONSE: Final = StepResponse(intent="", outcome="ungoverned", governed_inputs=[])
@@ -166,6 +170,11 @@ def build_step_response(
     )
     if any(need.code == VOUCHER for need in needs):
         causes += map(convert_cause_to_reason, core.voucher_state.get_intent_causes(core, tracked.intent))
+    causes += (
+        CodedReason("copy_outdated", {"member": member}, message=_OUTDATED_INPUT_MESSAGE.format(member))
+        for member, code in sorted(tracked.declined.items())
+        if code == "copy_outdated"
+    )
     causes += build_decline_causes(list_declined_approvals(core, tracked.intent, approval_classes))
     causes += (
         convert_cause_to_reason(Cause(code="owner_must_approve", parameters={"member": member}))
