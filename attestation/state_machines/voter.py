@@ -31,6 +31,7 @@ import msgspec
 from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
 from comity.attestation.evaluation.evaluation_context import Evaluation, EvaluationContext, EvaluationFault
 from comity.attestation.evaluation.evaluator import evaluate_vote_request
+from comity.attestation.evaluation.owner_objections import lacks_owner_approval
 from comity.attestation.state_machines.evaluation_context import build_evaluation_context
 from comity.attestation.state_machines.record_set import RecordSet
 from comity.protocol.bodies.execution import GroupEvaluation, Intent, Vote, VoteRequest
@@ -258,6 +259,8 @@ class Voter:
                     "only the organization that created an intent can request votes on it",
                 ),
             )
+        if lacks_owner_approval(context, self._identity.member):
+            return (SendDecline(vote_request.id, "owner_must_approve"),)
         evaluation = evaluate_vote_request(context)
         if isinstance(evaluation, EvaluationFault):
             return (SendDecline(vote_request.id, evaluation.code, evaluation.detail),)

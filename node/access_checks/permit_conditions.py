@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from comity.attestation.evaluation.claimed_weight import explain_claimed_weight
+from comity.attestation.evaluation.owner_objections import lacks_owner_approval
 from comity.attestation.evaluation.tally import find_decisive_double_voters, find_permit_problem
 from comity.attestation.state_machines.evaluation_context import build_evaluation_context
 from comity.attestation.state_machines.stricter_policies import list_owners_with_new_rules
@@ -21,6 +22,7 @@ from comity.node.derived_state.filter_lists import get_filter_list_ids
 from comity.node.derived_state.permit_use import is_permit_invalidated
 from comity.node.derived_state.unconfirmed_restore import build_unconfirmed_restore_error
 from comity.node.messages.coded_reasons import convert_cause_to_reason
+from comity.node.messages.reason_text import format_cause
 from comity.protocol.bodies.execution import MaterializationRecord, Start, Vote, VoteRequest
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.decision_inputs.record_dependencies import collect_request_dependencies
@@ -80,7 +82,8 @@ def check_permit_certificate(request: AccessRequest[AccessKind]) -> Iterator[Unm
     """Yield an unmet condition if a permit's votes don't justify the permit, or if a supporting record is missing.
 
     Every record that the permit relies on must be present. Otherwise, a partner could get access by leaving out a
-    record that has been revoked. Before edition 7, the step must also have enough weight without its own claims.
+    record that has been revoked. Before edition 7, the step must also have enough weight without its own claims,
+    and must not rely on an approval or review that this organization should have given.
     """
     for core, intent, permit in request.permits:
         record_set = core.record_set
@@ -98,6 +101,9 @@ def check_permit_certificate(request: AccessRequest[AccessKind]) -> Iterator[Unm
             dependencies, _ = collect_request_dependencies(vote_request.body, intent, record_set.get)
             context = build_evaluation_context(governance, record_set, intent, vote_request, dependencies)
             if text := explain_claimed_weight(context, core.identity.member):
+                yield UnmetCondition(CodedReason("key_refused", message=text), core)
+            if lacks_owner_approval(context, core.identity.member):
+                text = format_cause("owner_must_approve", {"member": core.identity.member})
                 yield UnmetCondition(CodedReason("key_refused", message=text), core)
 
 
