@@ -223,6 +223,17 @@ class OutdatedAsset:
 
 
 @dataclass(frozen=True, slots=True)
+class InheritanceChange:
+    """A table of any member whose inherited protections a draft would change."""
+
+    asset: str
+    is_unsealed: bool
+    """Whether the table would no longer be sealed."""
+    replaced_classes: list[str]
+    """The data classes that the table inherits now, if the draft gives it its first policy entry."""
+
+
+@dataclass(frozen=True, slots=True)
 class DecisionTrialResponse:
     """A page of re-evaluated past decisions."""
 
@@ -233,6 +244,8 @@ class DecisionTrialResponse:
     """The cursor for the next page. Empty on the last page."""
     outdated: list[OutdatedAsset] = field(default_factory=list[OutdatedAsset])
     """On the first page, your organization's existing assets that do not comply with the draft."""
+    inheriting: list[InheritanceChange] = field(default_factory=list[InheritanceChange])
+    """On the first page, the tables whose inherited protections the draft would change."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -129,7 +129,7 @@ def record_start_and_issue_key(
             hint=(
                 "Write it with GovernedFilesIOManager, comity.Files, or `comity exec`, using a version of"
                 " Comity that supports sealing. Database tables and dbt models cannot be sealed, so they need a"
-                " policy entry whose data class is not sealed."
+                " policy entry without a wildcard, and with a data class that is not sealed."
             ),
         )
     for coalition, _, _ in permits:
