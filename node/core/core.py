@@ -57,7 +57,6 @@ from comity.node.client.audit_mode_file import AuditModePatterns
 from comity.node.client.share_schemas import Share
 from comity.node.client.step_schemas import RefusalRequest
 from comity.node.clock import Clock
-from comity.node.core.batches import admit_records_safely
 from comity.node.core.certifications import index_certification, send_certifications
 from comity.node.core.coalitions import BaseCore
 from comity.node.core.code_statements import index_code_statement, list_code_statements, send_code_statements
@@ -259,13 +258,17 @@ class CoalitionCore(BaseCore):
             for page in self._verified_feed.iter_unverified_pages():
                 non_epochs = (record for record in page if record.header.kind != "epoch")
                 self._track_new_records(self.record_set.admit(non_epochs, already_validated=True).admitted)
+        for record in self.record_set.ignored.values():
+            header = record.header
+            log.warning(
+                "stored_record_ignored", record=record.id.hex(), kind=header.kind, member=header.member
+            )
 
     def _is_already_verified(self, record: SignedRecord) -> bool:
         verified_record = self.record_set.peek(record.id)
+        known = verified_record.record if verified_record else self.record_set.ignored.get(record.id)
         # Two copies of a record can have different signatures.
-        return record.header.kind == "epoch" or (
-            verified_record is not None and verified_record.record.signatures == record.signatures
-        )
+        return record.header.kind == "epoch" or (known is not None and known.signatures == record.signatures)
 
     def run_maintenance(self) -> None:
         """Run periodic maintenance on the store and caches. This is slow, so call it between requests."""
@@ -594,7 +597,7 @@ class CoalitionCore(BaseCore):
         return admission
 
     def _admit_to_record_set(self, offered: list[SignedRecord], source: str) -> AdmissionResult:
-        return admit_records_safely(self.record_set, offered, source)
+        return self.record_set.admit(offered, source)
 
     def _get_verified_records(self, records: Iterable[SignedRecord]) -> list[AnyRecord]:
         return [

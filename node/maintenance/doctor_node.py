@@ -310,7 +310,7 @@ def check_log_witnesses(context: DoctorContext) -> Iterator[DoctorFinding]:
 
 
 def check_credentials(context: DoctorContext) -> Iterator[DoctorFinding]:
-    """Warn about credentials with unknown authority classes, and about a missing automation credential.
+    """Warn about credentials with unknown or reserved authority classes, and a missing automation credential.
 
     Expiring credentials are reported by the node's health status instead.
     """
@@ -331,6 +331,18 @@ def check_credentials(context: DoctorContext) -> Iterator[DoctorFinding]:
             f" {', '.join(unknown)}. Requests that depend on these classes will be refused."
         )
         yield build_warning_finding("credentials", text, "comity coalition show")
+    taxonomy = context.responses["coalition"]["authority_classes"]
+    reserved = {entry["name"] for entry in taxonomy if entry["issuers"] and member not in entry["issuers"]}
+    misissued = [row for row in active if reserved.intersection(row["classes"])]
+    for row in misissued:
+        text = (
+            f"A credential of {row['subject']} has an authority class that only other members may issue:"
+            f" {', '.join(sorted(reserved.intersection(row['classes'])))}. Every request under it is refused."
+        )
+        # Without `--coalition`, the holder's valid credentials in other coalitions would be revoked too.
+        coalition = context.responses["coalition"]["coalition"]
+        command = f"comity credential revoke {row['credential']} --coalition {coalition}"
+        yield build_warning_finding("credentials", text, command)
     # If an organization has never had a production credential, its automation runs in previews (see
     # `node/derived_state/automation_credentials.py`).
     automation = [
@@ -350,7 +362,7 @@ def check_credentials(context: DoctorContext) -> Iterator[DoctorFinding]:
             " decision."
         )
         yield build_warning_finding("credentials", text, command)
-    elif not unknown:
+    elif not unknown and not misissued:
         yield build_ok_finding("credentials", f"Active credentials: {len(newest)}. None are due for renewal.")
 
 
