@@ -59,6 +59,7 @@ async def check_sendable(at: NodeContextParam, body: SendCheckRequest) -> Respon
         try:
             delivery_order.require_no_newer_delivery(core, version)
             delivery_order.require_same_filters(core, version)
+            delivery_order.require_approved_row_count(core, version)
             if body.refuses_emptying:
                 delivery_order.require_not_emptying(core, version)
             require_sendable(

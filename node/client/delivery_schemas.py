@@ -25,6 +25,8 @@ class ExportRoute:
     """Whether the user passed `--unrecorded` although a similar location or a view's source has a record."""
     is_gzipped: bool = False
     """Whether the CSV file is compressed during the upload, so that its bytes differ from the recorded ones."""
+    source_rows: int | None = None
+    """The number of rows in the source. It is counted only if it has no record and the export needs approval."""
 
 
 @dataclass(frozen=True, slots=True)

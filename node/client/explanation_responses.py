@@ -162,6 +162,8 @@ class ExportRun(TypedDict):
     """The ID of the version that was committed for upload. Empty if there is none."""
     delivery: ConfirmedDelivery | None
     """The delivery of that version. Null if it is not confirmed."""
+    source_rows: NotRequired[int | None]
+    """The number of rows in the source's record, or that the export job counted for an approval. Null if unknown."""
     is_send_refused: NotRequired[bool]
     """Whether the version failed the node's last check before sending."""
     overtaken_by: NotRequired[str]

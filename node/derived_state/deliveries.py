@@ -53,6 +53,7 @@ def summarize_export_run(core: CoalitionCore, intent: VerifiedRecord[Intent]) ->
     return {
         "source": route.source,
         "source_assets": _list_source_assets(core, intent.id),
+        "source_rows": _count_recorded_rows(core, intent) if route.source_rows is None else route.source_rows,
         "is_record_ignored": route.is_record_ignored,
         "destination": route.destination,
         "version": version.id.hex() if version is not None else "",
@@ -72,6 +73,14 @@ def _list_source_assets(core: CoalitionCore, intent_id: bytes) -> list[str]:
         for slots in get_crossing_slots(coalition, linked).values():
             assets.update(asset for _, asset, _, _ in slots)
     return sorted(assets.difference(load_intent_state(core, intent_id).filter_lists))
+
+
+def _count_recorded_rows(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> int | None:
+    """Return the number of rows in the records of an export's source, or `None` if they don't give a number."""
+    lists = load_intent_state(core, intent.id).filter_lists
+    inputs = core.record_set.get_all(intent.body.collect_input_ids(), MaterializationRecord)
+    contents = [version.body.content for version in inputs if version.body.asset not in lists]
+    return sum(content.rows for content in contents) or None
 
 
 def _summarize_delivery(core: CoalitionCore, version: Version) -> ConfirmedDelivery | None:

@@ -21,7 +21,9 @@ from comity.attestation.state_machines.vote_request_records import has_approval_
 from comity.node.client.problems import RequestRefusedError
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import get_previous_versions
+from comity.node.derived_state.deliveries import find_route
 from comity.node.derived_state.intent_status import find_latest_decision
+from comity.node.derived_state.pending_exports import is_for_other_destination
 from comity.protocol.bodies.execution import (
     GroupEvaluation,
     Intent,
@@ -152,14 +154,16 @@ def require_version_slot_free(
     """Refuse an intent if another intent has since taken the version number that it requested for a partition.
 
     If two intents request the same version number, the first to finish gets it. The other must be submitted again for
-    the next number.
+    the next number. An export doesn't conflict with an export to another destination, which has its own number.
     """
     for group in intent.body.classes:
         index = group.find_partition_index(partition) if group.asset == asset else None
         if index is not None:
             item = group.items[index]
             before = get_previous_versions(core, asset, partition, intent.header.realm).get(partition)
-            if before != item.previous:
+            if before != item.previous and not is_for_other_destination(
+                core, before, find_route(core, intent.id)
+            ):
                 newest = core.record_set.get(before, MaterializationRecord)
                 generation = newest.body.generation if newest is not None else 0
                 raise RequestRefusedError(

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from comity.node.client.responses import RequestFact
+from comity.node.derived_state.pending_exports import compute_row_limit
 from comity.node.views import fact_formatting as words
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 
@@ -16,6 +17,7 @@ def build_export_facts(export: ExportRun, *, is_for_approver: bool = False) -> l
     """Return the labeled facts about an export. Its source and destination are marked as someone else's text."""
     facts = {
         "Source": [f"{words.mark_name(export['source'])}: {_describe_source_record(export)}"],
+        "Rows in the source": _describe_rows(export),
         "Destination": [words.mark_name(export["destination"])],
         "Delivery": [_describe_delivery(export)] if export["version"] else [],
         "An approval covers": [_describe_approval(export)] if is_for_approver else [],
@@ -29,6 +31,14 @@ def _describe_source_record(export: ExportRun) -> str:
     if export["is_record_ignored"]:
         return "a similar location or a view's source has a record, which the user chose to ignore with --unrecorded"
     return "no record was found at this location"
+
+
+def _describe_rows(export: ExportRun) -> list[str]:
+    rows = export.get("source_rows")
+    if rows is None:
+        return []
+    origin = "its record" if export["source_assets"] else "the export job, when it requested this export"
+    return [f"{rows:,}, according to {origin}"]
 
 
 def _describe_delivery(export: ExportRun) -> str:
@@ -53,4 +63,6 @@ def _describe_approval(export: ExportRun) -> str:
     scope = "One export, from this source to this destination, as the export job names them."
     if export["source_assets"]:
         return scope
+    if (rows := export.get("source_rows")) is not None:
+        return f"{scope} It covers at most {compute_row_limit(rows):,} rows, whose values can change before it runs."
     return f"{scope} It doesn't pin the source's rows, which can change before the export runs."

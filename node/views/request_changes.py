@@ -13,7 +13,11 @@ from comity.node.derived_state.approvers import (
     list_intent_approvals,
     summarize_record_author,
 )
-from comity.node.derived_state.code_reviews import diff_source_versions, summarize_intent_code
+from comity.node.derived_state.code_reviews import (
+    diff_source_versions,
+    list_missing_reviews,
+    summarize_intent_code,
+)
 from comity.node.derived_state.deliveries import find_route
 from comity.node.derived_state.intent_status import get_governance_at_time
 from comity.node.views import fact_formatting as words
@@ -30,9 +34,11 @@ EARLIER_REQUESTS_MAX: Final = 100
 
 def describe_code_authorship(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> list[str]:
     """Return lines that describe who wrote and who reviewed the code for each of an intent's outputs."""
-    return words.merge_asset_lines(
-        [(code["asset"], _iter_authorship_lines(code)) for code in summarize_intent_code(core, intent)]
-    )
+    codes = summarize_intent_code(core, intent)
+    is_about_code = any(code["statements"] for code in codes) or list_missing_reviews(core, intent)
+    if find_route(core, intent.id) is not None and not is_about_code:
+        return ["The job reports that it runs Comity's own export command, and no code of your organization."]
+    return words.merge_asset_lines([(code["asset"], _iter_authorship_lines(code)) for code in codes])
 
 
 def _iter_authorship_lines(code: AssetCode) -> Iterator[str]:
@@ -158,10 +164,13 @@ def _describe_route_changes(
     if before is None:
         return {"destination": ["Your node has no source or destination for the earlier request."]}
     pairs = {"source": (before.source, after.source), "destination": (before.destination, after.destination)}
-    return {
+    changes = {
         name: [f"The {name} was previously {words.mark_name(earlier)}."] if earlier != later else []
         for name, (earlier, later) in pairs.items()
     }
+    if before.source_rows is not None and before.source_rows != after.source_rows:
+        changes["source"].append(f"The number of rows in the source was previously {before.source_rows:,}.")
+    return changes
 
 
 def _extract_comparable_aspects(intent: Intent, inputs: Sequence[DataSummary]) -> dict[str, dict[str, None]]:

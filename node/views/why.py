@@ -30,6 +30,7 @@ from comity.node.access_checks.authorization import find_read_blockers
 from comity.node.client.code_schemas import CodeStatement
 from comity.node.client.json_values import reason_to_json
 from comity.node.client.problems import (
+    GAVE_UP_WAITING,
     NAME_BYTES_MAX,
     RequestRefusedError,
     format_clause,
@@ -61,7 +62,11 @@ from comity.node.derived_state.step_responses import COPY_CAUSE_PREFIX, is_copy_
 from comity.node.derived_state.stopped_steps import iter_stops_without_message
 from comity.node.derived_state.stricter_rules import describe_newly_withheld_columns
 from comity.node.derived_state.version_taints import list_version_taints
-from comity.node.derived_state.versions import get_producing_run, list_writer_verifications
+from comity.node.derived_state.versions import (
+    get_producing_run,
+    list_intent_execution_records,
+    list_writer_verifications,
+)
 from comity.node.messages.coded_reasons import convert_cause_to_reason, convert_obligation_to_reason
 from comity.node.messages.commands import add_option_to_commands
 from comity.node.messages.inspections import describe_worst_partition
@@ -381,7 +386,13 @@ def _list_integration_refusals(core: CoalitionCore, subject: WhySubject) -> list
         ]
         return [*failures, *store_reports, *copy_blockers]
     runs = {subject.name} if subject.kind == "run" else {intent.body.run.run for intent in subject.intents}
-    return _list_recent_refusals(core, lambda report: report.run in runs)
+    # A later run may have resumed the intent for which its first run gave up waiting.
+    has_started = subject.kind != "run" and any(
+        list_intent_execution_records(core, intent.id) for intent in subject.intents
+    )
+    return _list_recent_refusals(
+        core, lambda report: report.run in runs and not (has_started and GAVE_UP_WAITING in report.codes)
+    )
 
 
 def _list_later_problems(

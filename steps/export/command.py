@@ -5,7 +5,7 @@ from __future__ import annotations
 import tempfile
 import uuid
 from collections.abc import Callable, Generator, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
@@ -256,6 +256,8 @@ class Export:
             imported = [escape_asset_name(entry.asset) for entry in options.lists]
             request = replace(request, outputs=outputs, imported_lists=imported)
         request = self._authorize(request)
+        if route is not None and not inputs and self._needs_approval(request):
+            request = replace(request, route=replace(route, source_rows=self._count_source_rows()))
         facts = InputFacts(writes={each.name: source.describe_writes(each.name) for each in locations})
         self._show_progress(f"requesting a permit for {name}")
         with (
@@ -276,6 +278,22 @@ class Export:
         if route is not None:
             self.report.intent = step.intent
         return step.versions[0]
+
+    def _needs_approval(self, request: StepRequest) -> bool:
+        # The request for the permit reports any error.
+        with suppress(NodeError):
+            prediction = self.client.explain(replace(request, route=None))
+            return any(need.code == "approval" for need in prediction.needs)
+        return False
+
+    def _count_source_rows(self) -> int:
+        """Count the source's rows for the approver, because no record specifies them."""
+        source = self._create_source()
+        with (
+            translate_store_errors(StepRefused, f"Cannot read the source of {self._asset.name}", None),
+            source.open_snapshot(),
+        ):
+            return sum(int(batch.num_rows) for batch in self._read_rows(source.open_reader()))
 
     def _read_rows(self, reader: Any) -> Any:
         def iter_batches() -> Iterator[Any]:

@@ -176,7 +176,10 @@ def describe_pending_needs(response: StepResponse) -> str:
         return "a quorum of members to become reachable" + (
             f" (no response from {', '.join(silent)})" if silent else ""
         )
-    return format_reasons(response.waiting_reasons) if response.waiting_reasons else "the members' votes"
+    declines = response.declined_approvals
+    needs = [reason for reason in response.waiting_reasons if reason not in declines]
+    text = format_reasons(needs) if needs else "the members' votes"
+    return f"{text}. The request was {format_reasons(declines)}" if declines else text
 
 
 def format_reasons(reasons: Sequence[CodedReason]) -> str:

@@ -57,6 +57,7 @@ from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.derived_state.automation_credentials import is_isolated_environment
 from comity.node.derived_state.exports import is_export, list_closed_input_assets
 from comity.node.derived_state.filter_lists import list_policy_filter_lists
+from comity.node.derived_state.pending_exports import find_covering_route
 from comity.node.derived_state.record_gaps import list_assets_with_gap
 from comity.node.derived_state.renamed_tables import list_project_filtered_assets
 from comity.node.derived_state.salting import PermittedIntent, find_outputs_to_salt
@@ -106,6 +107,9 @@ def submit_step(core: CoalitionCore, request: StepRequest, defaults: StepDefault
         `RequestRefusedError`: any error from `draft_step_intents`, or `member_left`, `restore_unconfirmed`, or
             `store_set_back`.
     """
+    if request.route is not None and request.route.source_rows is not None and request.outputs:
+        asset = resolve_asset_id(core, request.outputs[0].asset)
+        request = replace(request, route=find_covering_route(core, asset, request.route))
     list_reads = find_filter_list_reads(core, request)
     request = add_filter_list_inputs(core, request)
     if not is_step_in_audit_mode(core, request):

@@ -34,6 +34,7 @@ from comity.node.derived_state.automation_credentials import get_credential_envi
 from comity.node.derived_state.class_carriers import is_carrying_classes
 from comity.node.derived_state.evidence import collect_source_digests
 from comity.node.derived_state.exports import get_column_allowlist
+from comity.node.derived_state.pending_exports import select_export_version
 from comity.node.derived_state.record_limits import require_output_count, require_within_limits
 from comity.node.derived_state.shares import list_sharing_coalitions
 from comity.node.derived_state.stopped_inputs import find_skipped_inputs
@@ -466,6 +467,10 @@ def _build_partition_groups(
         group_key: _build_partition_items(core, group_key[0], partitions, realm)
         for group_key, partitions in groups.items()
     }
+    if request.route is not None and list(groups.values()) == [[""]]:
+        items = {
+            key: (select_export_version(core, key[0], request.route, item),) for key, (item,) in items.items()
+        }
     try:
         group_keys = _sort_groups_topologically(sorted(groups), dependencies)
         partition_groups: list[PartitionGroup] = []

@@ -25,6 +25,8 @@ def require_valid_route(request: StepRequest) -> None:
                 " invisible characters."
             )
             raise RequestRefusedError("form_invalid", message, 422)
+    if route.source_rows is not None and route.source_rows < 0:
+        raise RequestRefusedError("form_invalid", "The export's number of rows can't be negative.", 422)
     # Comity's output restores escaped asset names everywhere, so an approver would read a different destination.
     if unescape_asset_names(route.destination) != route.destination:
         message = "The export's destination can't contain an escaped asset name, which has the form _u-..._."

@@ -18,6 +18,7 @@ from comity.node.derived_state.applied_lists import ListTracer
 from comity.node.derived_state.assets import format_local_asset_name
 from comity.node.derived_state.deliveries import find_route
 from comity.node.derived_state.filter_lists import find_current_list_obligations, get_filter_list_ids
+from comity.node.derived_state.pending_exports import compute_row_limit
 from comity.node.derived_state.versions import Version, list_records_across_coalitions
 from comity.node.intents.execution.delivery_observations import require_route
 from comity.node.store.state_rows import DeliveryRow
@@ -42,6 +43,18 @@ def require_not_emptying(core: CoalitionCore, version: Version) -> None:
     if previous is not None and previous[1].body.content.rows:
         message = "The export has no rows, so an empty file would replace the last delivery, which had rows."
         hint = "If the recipient should get an empty file, add `--allow-empty`."
+        raise RequestRefusedError("export_not_sendable", message, 409, hint)
+
+
+def require_approved_row_count(core: CoalitionCore, version: Version) -> None:
+    """Refuse to send a version that has more rows than its approvers were told, because its source has since grown."""
+    counted = require_route(core, version).source_rows
+    rows = version.body.content.rows
+    if counted is not None and rows > compute_row_limit(counted):
+        message = (
+            f"The export has {rows:,} rows, but its approval covers at most {compute_row_limit(counted):,}."
+        )
+        hint = "Run the export again to request a new approval."
         raise RequestRefusedError("export_not_sendable", message, 409, hint)
 
 

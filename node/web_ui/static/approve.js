@@ -38,12 +38,13 @@ export async function intent(intentId, key, state, again) {
   const named = reads ? null : naming(shown, said, key, state, again);
   const forApproval = said.wanted.length || !named;
   const answer = !said.replaced_by && forApproval && (key || (open && said.wanted.length)) ? (reads ? reading() : yours(shown, said, may, key, state, again)) : null;
+  const lead = said.declined.length ? ["This request was declined", inCoalition(), ". It can still be approved."] : ["This request needs your response", inCoalition(), "."];
   return {
     title: "Request",
     data: { ...said, state },
     content: [
       el("h1", { id: "title", tabindex: "-1", class: "sentence" }, "Request to create ", made(shown.body.classes.map(slot), shown.header.member, shown.header.realm)),
-      may.length && !said.stopped && !said.outdated ? el("p", { class: "lead" }, "This request needs your response", inCoalition(), ".") : stands(said),
+      may.length && !said.stopped && !said.outdated ? el("p", { class: "lead" }, lead) : stands(said),
       said.replaced_by ? null : [open && rules(said), because(said)],
       labelled(said.facts),
       await statement(shown, said),
