@@ -17,6 +17,7 @@ from comity.attestation.authority.signing import SigningKey, compute_key_id
 from comity.attestation.bundles.engine_ids import ENGINES
 from comity.attestation.state_machines.record_set import AdmissionResult
 from comity.node.access_checks.authorization import can_roll_back_to
+from comity.node.access_checks.partner_votes import has_outdated_input
 from comity.node.client.problems import join_sentences
 from comity.node.clock import Clock
 from comity.node.coalition.asset_coverage import CoverageFileUpdater, load_coverage
@@ -437,6 +438,7 @@ def _build_callbacks(home: NodeDirectory) -> CoreCallbacks:
         handle_voucher_request=vouchers.handle_voucher_request,
         can_roll_back_to=can_roll_back_to,
         find_recipients_awaiting_consent=find_recipients_awaiting_consent,
+        has_outdated_input=has_outdated_input,
     )
 
 
