@@ -60,13 +60,11 @@ def _has_sealed_classes(core: CoalitionCore) -> bool:
 def _inherits_sealing(core: CoalitionCore, asset: str) -> bool:
     """Check whether an asset is sealed if its inputs are. Only an entry that decides about the asset prevents that.
 
-    A wildcard entry is just a default, except for a pooled query's results, which a table definition decides about.
+    A wildcard entry is only a default. The results of a pooled query follow their table definition instead.
     """
     entries = filter(None, (bundle.find_asset_rule(asset) for bundle in core.policies))
-    return all(
-        is_default_entry(entry.pattern, entry.data_class) and not is_pooled_query_pattern(entry.pattern)
-        for entry in entries
-    )
+    is_default = all(is_default_entry(entry.pattern, entry.data_class) for entry in entries)
+    return is_default and not is_pooled_query_pattern(asset)
 
 
 def iter_version_inputs(core: CoalitionCore, version: VersionRecord) -> Iterator[HeldVersion]:

@@ -39,6 +39,7 @@ from comity.node.derived_state.assets import require_governance
 from comity.node.derived_state.cause_display import select_causes_to_display
 from comity.node.messages.coded_reasons import convert_obligation_to_reason
 from comity.node.views.evaluation_traces import find_missing_vote_dependencies, rebuild_evaluation_context
+from comity.node.views.inherited_protections import iter_inheritance_changes
 from comity.node.views.outdated_assets import find_outdated_assets
 from comity.protocol.bodies.execution import MaterializationRecord, PartitionGroup, Vote
 from comity.protocol.bodies.governance import Policy, Taxonomy
@@ -128,8 +129,9 @@ def replay_decisions(core: CoalitionCore, request: DecisionTrialRequest) -> Deci
             changed += trial
     draft = draft_core.record_set.get_governance()
     outdated = find_outdated_assets(core, draft) if draft is not None and not request.before else []
+    inheriting = [] if request.before else list(iter_inheritance_changes(core, draft_core))
     return DecisionTrialResponse(
-        len(decisions) - len(unevaluated), changed, unevaluated, next_cursor, outdated
+        len(decisions) - len(unevaluated), changed, unevaluated, next_cursor, outdated, inheriting
     )
 
 

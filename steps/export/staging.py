@@ -98,7 +98,9 @@ class ExportLocation(StagedLocation):
         super().require_writable(lifecycle)
         if lifecycle.should_seal(self.name):
             raise self._refuse(
-                lifecycle, "its policy requires it to be sealed, and the file is sent unencrypted"
+                lifecycle,
+                "its policy requires it to be sealed, and the file is sent unencrypted. To send data from a sealed"
+                " source, give the export a policy entry without a wildcard, and with a data class that is not sealed",
             )
         if lifecycle.response.salted:
             raise self._refuse(

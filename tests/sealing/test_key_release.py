@@ -156,7 +156,8 @@ def test_step_waits_for_offline_writer_and_dismissed_member_gets_no_key(study_ha
         study.read_as_institute(wait_max_s=0.5)
     assert (raised.value.outcome, raised.value.codes) == ("defer", ["writer_offline"])
     assert f"s for {NORTH} to provide the keys" in caplog.text
-    # The writer has not voted on this permit.
+    # The writer has not voted on this permit, whose output inherits sealing.
+    institute.comity("node", "backup", study_harness.directory / "institute.backup")
     permitted = institute.step("summary", RELEASED)
     study_harness.start(north)
     study_harness.wait_until_connected(institute, "study")

@@ -70,6 +70,9 @@ def test_script_and_partner_read_sealed_asset_only_under_permit(study_harness):
     ):
         step.read(RELEASED)
     assert study.list_key_holders() == {(f"{NORTH}/{AUTOMATION}", "write", 1)}
+    with pytest.raises(comity.StepRefused, match="until the sealing secret has been backed up"):
+        run_source_step("patients", build_marked_table(), **study.build_step_options(institute))
+    institute.comity("node", "backup", study_harness.directory / "institute.backup")
     assert (
         run_copy_step(RELEASED, "groups", **study.build_step_options(institute)).versions[0].rows_withheld
         == 3
@@ -102,8 +105,6 @@ def test_script_and_partner_read_sealed_asset_only_under_permit(study_harness):
         comity.step(outputs=["patients"], home=north.home, store=study_harness.directory / "own.duckdb"),
     ):
         pytest.fail("the work has begun")
-    with pytest.raises(comity.StepRefused, match="until the sealing secret has been backed up"):
-        run_source_step("patients", build_marked_table(), **study.build_step_options(institute))
 
 
 REPORTING_TYPE = dg.DagsterType(

@@ -1,6 +1,7 @@
 """Describes the consequences of a draft epoch, so that a member can review them before signing.
 
-The messages cover fault tolerance, required upgrades, removed keys, newly shared assets, and departing members.
+The messages cover fault tolerance, required upgrades, removed keys, newly shared assets, lost protections, and
+departing members.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from typing import Any, Final
 
 from comity.attestation.authority.signing import compute_key_id
 from comity.attestation.bundles.engine_ids import ENGINES
+from comity.node.cli.membership.protection_losses import describe_protection_losses
 from comity.node.cli.terminal.formatting import format_count
 from comity.node.client import NodeError
 from comity.node.client.list_filters import LIMIT_MAX, ListFilter
@@ -76,6 +78,7 @@ def describe_draft_consequences(signing: SigningContext, file: CoalitionFile) ->
             " instead: comity coalition new"
         )
     lines += describe_newly_shared_assets(signing, file)
+    lines += describe_protection_losses(signing, file)
     remaining_members = {member.id for member in after.members}
     departing_members = [member for member in file.current_members if member not in remaining_members]
     return lines + [

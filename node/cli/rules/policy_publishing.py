@@ -19,6 +19,7 @@ import msgspec
 from comity.node.cli.membership.coalition_output import print_coalition_warnings, print_draft_changes
 from comity.node.cli.membership.coalition_proposals import DEFAULT_PROPOSAL_DAYS, submit_draft
 from comity.node.cli.membership.draft_consequences import describe_newly_shared_assets
+from comity.node.cli.membership.protection_losses import fetch_inheritance_changes
 from comity.node.cli.rules.policy_known_columns import find_column_typos
 from comity.node.cli.rules.policy_outdated_assets import (
     fetch_known_assets,
@@ -62,7 +63,7 @@ from comity.node.coalition.policy_mistakes import (
     require_effective_settings,
     require_known_classes,
 )
-from comity.node.coalition.protections import PolicyComparison, build_example_asset_ids
+from comity.node.coalition.protections import SEAL_PHRASE, PolicyComparison, build_example_asset_ids
 from comity.node.coalition.shadowed_exports import find_shadowed_exports
 from comity.node.coalition.shared_policy_file import is_safe_folder_name, regenerate_policy_files
 from comity.node.coalition.signed_successors import record_new_draft
@@ -115,9 +116,10 @@ def publish_project_policy(
         sources = read_policies(files)
         before = get_epoch_policies(current, current.epochs[-1])
         classes = read_taxonomy(taxonomy_file) if taxonomy_file else None
-        replaced = {source.name for source in sources}
         unchanged_policies = [
-            NamedPolicy(name, policy) for name, policy in before.items() if name not in replaced
+            NamedPolicy(name, policy)
+            for name, policy in before.items()
+            if all(source.name != name for source in sources)
         ]
         policies = [*sources, *unchanged_policies]
         assets = fetch_known_assets(at)
@@ -138,6 +140,7 @@ def publish_project_policy(
                     (losses if is_weakened else concerns).append(change.describe_loss())
             if source.name in before:
                 losses += _describe_widened_rules(before[source.name], source)
+        _add_unsealed_tables(signing, draft_spec, effects, losses)
         typos = find_column_typos(at, sources, assets)
         identity = signing.load_organization_identity(at.organization_key, current.coalition)
         draft = draft_next_epoch(current, identity, now(), taxonomy=classes, policies=policies)
@@ -187,6 +190,17 @@ def publish_project_policy(
     )
     has_partners = len(current.current_members) > 1
     print_output(value, at.as_json, lambda out: _print_publish_result(out, value, has_partners=has_partners))
+
+
+def _add_unsealed_tables(
+    signing: SigningContext, draft: DraftPolicies, effects: list[ProtectionChange], losses: list[str]
+) -> None:
+    """Add the derived tables that would stop inheriting sealing, which a comparison of the entries doesn't show."""
+    reported = {change.asset for change in effects if SEAL_PHRASE in change.lost}
+    for table in fetch_inheritance_changes(signing, draft) or ():
+        if table.is_unsealed and table.asset not in reported:
+            effects.append(ProtectionChange(table.asset, [], [SEAL_PHRASE]))
+            losses.append(effects[-1].describe_loss())
 
 
 def _is_unused_starter_policy(signing: SigningContext, current: CoalitionFile) -> bool:

@@ -299,5 +299,6 @@ class ExportOperations(ListOperations):
             self.oracle.expect(run.success, "plain work fails", "sealing people", run.output)
             is_readable = "zq@" in extract_file_text(self.directory / "own/people.parquet")
             self.oracle.expect(not is_readable, "a sealed value is on a disk", "people")
-            self.export("people", ExportRun("parquet"))
+            # The export has only a wildcard entry, so it inherits its source's sealing.
+            self.export("people", ExportRun("parquet", refusal="sealing"))
             self.export("unrecorded parquet", ExportRun("parquet"))
