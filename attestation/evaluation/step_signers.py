@@ -82,13 +82,14 @@ def evaluate_with_signers(
     """
     if signers is None:
         return evaluate_rules(rules, request)
-    owner_groups = _list_owner_groups(context, inputs, policy_owner)
-    if context.governance.edition < Edition.SEVENTH:
-        owner_groups = [owners for owners in owner_groups if signers.protected_owner in owners]
-        if not owner_groups:
-            return evaluate_rules(rules, request)
+    input_owners = (owner for source in inputs for owner in source.state.owners)
+    owners = list_other_owners(context.governance, input_owners, context.intent.member)
+    if owners and policy_owner:
+        owners = (policy_owner,)
+    if context.governance.edition < Edition.SEVENTH and signers.protected_owner not in owners:
+        return evaluate_rules(rules, request)
     outcomes: list[Outcome] = []
-    for facts in _list_alternative_facts(request, context, signers, owner_groups):
+    for facts in _list_alternative_facts(request, context, signers, owners):
         outcome = evaluate_rules(rules, replace(request, context=facts))
         if isinstance(outcome, PolicyFault) or outcome.mode is OutcomeKind.EXECUTE:
             return outcome
@@ -98,7 +99,7 @@ def evaluate_with_signers(
         return best
     # If one person could fill either of two roles, a second person may fill either, so report both needs.
     tied = [outcome for outcome in outcomes if _rank_outcome(outcome) == _rank_outcome(best)]
-    notes = _explain_deferral(context, signers, owner_groups, tied)
+    notes = _explain_deferral(context.governance.taxonomy, signers, owners, tied)
     full = build_full_extent(request.items, len(request.columns))
     return reduce(partial(combine_outcomes, full=full), tied, notes.to_outcome(full))
 
@@ -107,96 +108,55 @@ def _rank_outcome(outcome: Outcome) -> tuple[int, int, int]:
     return -outcome.mode.rank, len(outcome.needs), len(outcome.causes)
 
 
-def _list_owner_groups(
-    context: EvaluationContext, inputs: Sequence[SourceVersion], policy_owner: str
-) -> list[tuple[str, ...]]:
-    """List the groups of members that each have to sign. The list is empty if no other member's data is read."""
-    groups = {
-        list_other_owners(context.governance, source.state.owners, context.intent.member) for source in inputs
-    }
-    groups.discard(())
-    return [(policy_owner,)] if groups and policy_owner else sorted(groups)
-
-
 def _list_alternative_facts(
-    request: PolicyRequest,
-    context: EvaluationContext,
-    signers: StepSigners,
-    owner_groups: list[tuple[str, ...]],
+    request: PolicyRequest, context: EvaluationContext, signers: StepSigners, owners: Sequence[str]
 ) -> list[ContextFacts]:
     """List the facts that rules could see, one for each assignment of approvers and reviewers to roles."""
     taxonomy = context.governance.taxonomy
     assumed = context.assumed_needs
-    people = [chain for chain in signers.approvers if is_person(chain)]
+
+    def list_filled_roles(chains: Iterable[CredentialChain]) -> list[frozenset[str]]:
+        return list_role_sets(
+            (chain, frozenset(expand_class_ancestors([name], request.class_parents)))
+            for chain in chains
+            for name in list_counted_classes(chain, owners, taxonomy)
+        )
+
     approvals = [
         tuple(sorted(roles | assumed.approvals))
-        for roles in _list_filled_roles(people, owner_groups or [()], request, taxonomy)
+        for roles in list_filled_roles(filter(is_person, signers.approvers))
     ]
     codes = [request.context.code]
-    if owner_groups:
-        # The reviewers are listed only once every owner's data has one.
+    if owners:
+        people = filter(is_person, signers.reviewers)
+        reviewers = tuple(chain.subject for chain in people if list_counted_classes(chain, owners, taxonomy))
         assumed_code = assumed.build_assumed_code_facts(request.member, request.context.input_owners)
-        by_group = [
-            {
-                chain.subject
-                for chain in signers.reviewers
-                if is_person(chain) and list_counted_classes(chain, owners, taxonomy)
-            }
-            for owners in owner_groups
-        ]
-        reviewers = tuple(sorted(set[str]().union(*by_group))) if all(by_group) else ()
         codes = [
             replace(request.context.code, reviewers=reviewers, reviews=tuple(roles)).with_reviews(
                 assumed_code
             )
-            for roles in _list_filled_roles(signers.reviewers, owner_groups, request, taxonomy)
+            for roles in list_filled_roles(signers.reviewers)
         ]
     pairs = islice(product(approvals, codes), ROLE_SETS_MAX)
     return [replace(request.context, approvals=roles, code=code) for roles, code in pairs]
 
 
-def _list_filled_roles(
-    chains: Iterable[CredentialChain],
-    owner_groups: Sequence[tuple[str, ...]],
-    request: PolicyRequest,
-    taxonomy: Taxonomy,
-) -> list[frozenset[str]]:
-    """List the sets of classes that signers can fill for every group of owners, if each acts in one class."""
-    choices: list[tuple[CredentialChain, frozenset[str]]] = []
-    for chain in chains:
-        counted = [list_counted_classes(chain, owners, taxonomy) for owners in owner_groups]
-        for name in set[str]().union(*counted):
-            roles = expand_class_ancestors([name], request.class_parents)
-            groups = [index for index, names in enumerate(counted) if name in names]
-            choices.append((chain, frozenset(f"{role} {index}" for role, index in product(roles, groups))))
-    role_sets: list[frozenset[str]] = []
-    for filled in list_role_sets(choices):
-        names = [entry.partition(" ")[0] for entry in filled]
-        role_sets.append(frozenset(name for name in names if names.count(name) == len(owner_groups)))
-    return list(dict.fromkeys(role_sets))
-
-
 def _explain_deferral(
-    context: EvaluationContext,
-    signers: StepSigners,
-    owner_groups: Sequence[tuple[str, ...]],
-    outcomes: Sequence[Outcome],
+    taxonomy: Taxonomy, signers: StepSigners, owners: Sequence[str], outcomes: Sequence[Outcome]
 ) -> FindingCollector:
-    """Return the causes that say which owners have yet to sign, and why an approval wasn't enough."""
-    taxonomy = context.governance.taxonomy
+    """Return the causes that say why a signature wasn't enough, and who has to sign instead."""
     needs = [need for outcome in outcomes for need in outcome.needs if "member" not in need.parameters]
     notes = FindingCollector()
     for code, chains in (("approval", signers.approvers), ("code_review", signers.reviewers)):
-        if any(need.code == code for need in needs):
-            for owners in owner_groups:
-                if not any(list_counted_classes(chain, owners, taxonomy) for chain in chains):
-                    notes.add(defer("owner_must_approve", member=owners[0]))
+        is_signed = any(list_counted_classes(chain, owners, taxonomy) for chain in chains)
+        if owners and not is_signed and any(need.code == code for need in needs):
+            notes.add(defer("owner_must_approve", member=owners[0]))
     wanted = {need.parameters.get("class") for need in needs if need.code == "approval"}
     for chain in signers.approvers if wanted else ():
         reason = ""
         if not is_person(chain):
             reason = NOT_A_PERSON
-        elif not any(list_counted_classes(chain, owners, taxonomy) for owners in owner_groups or [()]):
+        elif not list_counted_classes(chain, owners, taxonomy):
             reason = NOT_AN_OWNER
         elif len(wanted.intersection(chain.classes)) > 1:
             reason = ONE_ROLE

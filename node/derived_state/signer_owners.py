@@ -36,10 +36,7 @@ def is_outsider(
     governance = core.record_set.get_governance()
     if governance is None or governance.edition < Edition.SEVENTH:
         return False
-    inputs = core.record_set.get_all(intent.body.collect_input_ids(), MaterializationRecord)
-    states = [version.header.governance for version in inputs]
-    states += (crossing.state for group in intent.body.classes for crossing in group.crossings)
-    owners = {owner for state in states if state is not None for owner in state.owners}
+    owners = _collect_input_owners(core, intent)
     if list_counted_classes(chain, list_other_owners(governance, owners, intent.member), governance.taxonomy):
         return False
     # The requester's people still act under the requester's own owner policy.
@@ -47,3 +44,24 @@ def is_outsider(
     policies = {record.id: record for record in core.record_set.list_by_type(OwnerPolicy)}
     policy = find_latest_owner_policies(policies, governance.epoch).get(member)
     return member not in owners or policy is None or fact not in policy.body.rules
+
+
+def can_own_people_approve(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> bool:
+    """Check whether this organization owns data that a partner's step reads, or may approve it for another reason."""
+    governance = core.record_set.get_governance()
+    if governance is None or governance.edition < Edition.SEVENTH:
+        return True
+    member = core.identity.member
+    owners = list_other_owners(governance, _collect_input_owners(core, intent), intent.member)
+    return (
+        not owners
+        or member in owners
+        or any(member in entry.issuers for entry in governance.taxonomy.classes)
+    )
+
+
+def _collect_input_owners(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> set[str]:
+    inputs = core.record_set.get_all(intent.body.collect_input_ids(), MaterializationRecord)
+    states = [version.header.governance for version in inputs]
+    states += (crossing.state for group in intent.body.classes for crossing in group.crossings)
+    return {owner for state in states if state is not None for owner in state.owners}

@@ -116,9 +116,12 @@ def test_listed_issuer_signs_for_any_owner(edition, need):
 
 @pytest.mark.parametrize("edition", EDITIONS)
 @pytest.mark.parametrize("need", FACTS)
-def test_one_owner_does_not_sign_for_another(edition, need):
+def test_any_owner_signs_for_the_coalition_but_not_for_another_owners_policy(edition, need):
     scenario = Scenario(need, owners=(NORTH, SOUTH), edition=edition)
     scenario.sign(SOUTH)
+    assert scenario.is_permitted()
+    policy = scenario.coalition[NORTH].owner_policy(rules=RULES + build_rules(need, OFFICER))
+    scenario.coalition.distribute_records(policy)
     assert not scenario.is_permitted()
     scenario.sign(NORTH)
     assert scenario.is_permitted()

@@ -27,7 +27,7 @@ def test_steps_submitted_while_clock_was_ahead_run_after_correction(monkeypatch,
         north, institute = create_clinic_and_institute(
             harness, study_rules=build_asset_rule("pooled", DEFERRED, APPROVED)
         )
-        approve = create_approver(institute, "study")
+        approve = create_approver(north, "study")
         north.materialize("released")
         waiting = institute.build_step_request("pooled", f"{NORTH}/released", wait_s=UNTIL_SETTLED_S)
         old = institute.bridge.submit_step(waiting)

@@ -34,7 +34,7 @@ DAYS = 800
 
 def create_three_nodes(harness):
     """North also has rules of its own. It has a person, a worker, a waiver and a standing consent."""
-    north, south, institute = members = [harness.member(name) for name in (NORTH, SOUTH, INSTITUTE)]
+    north, south, _ = members = [harness.member(name) for name in (NORTH, SOUTH, INSTITUTE)]
     harness.create_coalition("home", [north], build_policy_toml({"*/**": "internal"}))
     harness.create_coalition(
         "study",
@@ -55,7 +55,7 @@ def create_three_nodes(harness):
         "data-steward",
     )
     south.comity("credential", "issue", *automation, "--days", "400")
-    return members, create_approver(institute, "study")
+    return members, create_approver(north, "study")
 
 
 def run_step(member, asset, *inputs, approve=None):
