@@ -13,6 +13,7 @@ from functools import cache, partial
 from itertools import islice
 from typing import Any, Final, cast
 
+from comity.attestation.evaluation.step_signers import ONE_ROLE
 from comity.attestation.policy.releases import EVERYBODY
 from comity.attestation.state_machines.tracked_intent import UNDECIDED_STATUSES
 from comity.node.access_checks.copy_status import CopyStatus
@@ -46,6 +47,7 @@ from comity.node.derived_state.intent_status import (
 from comity.node.derived_state.listing_quotas import select_round_robin
 from comity.node.derived_state.query_approvals import list_declined_queries
 from comity.node.derived_state.recipient_lists import iter_pending_forwards
+from comity.node.derived_state.signer_owners import can_own_people_approve
 from comity.node.derived_state.step_responses import build_step_response
 from comity.node.messages.coded_reasons import convert_need_to_reason
 from comity.node.messages.copy_causes import explain_pending_forward, format_consent_command
@@ -373,7 +375,10 @@ def list_partner_approval_requests(core: CoalitionCore) -> list[tuple[VerifiedRe
             or list_departed_owners(core, vote)
         ):
             continue
-        approved = get_approved_classes(core, record)
+        # A person who has two of the required classes fills only one, so their approval doesn't end the request.
+        causes = (cause for judgement in vote.body.judgements for cause in judgement.outcome.causes)
+        needs_second_person = any(cause.parameters.get("reason") == ONE_ROLE for cause in causes)
+        approved = frozenset[str]() if needs_second_person else get_approved_classes(core, record)
         needs = [
             need
             for need in merge_reasons(*(judgement.outcome.needs for judgement in vote.body.judgements))
@@ -395,7 +400,8 @@ def _can_local_approvers_meet(
     if need.code == "transition":
         return need.parameters.get("member") == own_member
     if need.code != CODE_REVIEW:
-        return need.code == "approval" and name not in approved and _may_issue(core, name)
+        is_missing = need.code == "approval" and name not in approved
+        return is_missing and _may_issue(core, name) and can_own_people_approve(core, intent)
     if "member" in need.parameters:
         return need.parameters["member"] == own_member
     # An owner has to learn of the request before it has issued a credential to any reviewer.
