@@ -16,7 +16,8 @@ for member in bank lab auditor; do
 done
 create_coalition bank "lab auditor" --policy "$work/study.toml" --taxonomy "$work/taxonomy.toml"
 
-# The first backup creates the bank's sealing secret.
+# The first backup creates a node's sealing secret.
+as lab comity node backup lab.backup
 as bank comity node backup bank.backup
 as bank comity share cards --to lab.example
 as bank python load.py
@@ -56,6 +57,9 @@ as lab comity exec --intent report.toml -- sh report.sh
 as lab comity usage --coalition study --out ../statement
 as bank comity usage --coalition study --compare ../statement
 as bank comity uses cards --coalition study
+
+# The lab can decrypt its own results, but never has the bank's secret.
+as lab comity key unseal data --backup lab.backup
 
 as bank comity credential certify "$operator" --class certified --revoke
 sign_ticket

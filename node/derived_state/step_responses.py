@@ -93,10 +93,16 @@ PENDING_OUTCOMES: Final = frozenset({"defer", "held"})
 _EXPIRED_CAUSE: Final = CodedReason(
     "intent_expired", message="the intent expired because it was retried too many times or waited too long"
 )
-_OUTDATED_INPUT_MESSAGE: Final = (
-    "{0} does not vote, because its current policy withholds data that is in one of the step's inputs. Ask {0} to"
-    " materialize its table again, materialize any inputs that you derived from that table, and rerun the step"
-)
+_WITHHELD_VOTE_MESSAGES: Final = {
+    "copy_outdated": (
+        "{0} does not vote, because its current policy withholds data that is in one of the step's inputs. Ask {0} to"
+        " materialize its table again, materialize any inputs that you derived from that table, and rerun the step"
+    ),
+    "weight_claimed": (
+        "{0} does not vote, because the step reaches the required weight only through your organization's own claims."
+        " Upgrade the coalition with `comity coalition upgrade`, and ask {0} to certify your credential"
+    ),
+}
 WITHDRAWN_CAUSE: Final = convert_cause_to_reason(Cause(code="intent_revoked", parameters={"kind": "intent"}))
 """The cause reported for a withdrawn intent. Voters report the same cause."""
 UNGOVERNED_RESPONSE: Final = StepResponse(intent="", outcome="ungoverned", governed_inputs=[])
@@ -171,9 +177,9 @@ def build_step_response(
     if any(need.code == VOUCHER for need in needs):
         causes += map(convert_cause_to_reason, core.voucher_state.get_intent_causes(core, tracked.intent))
     causes += (
-        CodedReason("copy_outdated", {"member": member}, message=_OUTDATED_INPUT_MESSAGE.format(member))
+        CodedReason(code, {"member": member}, message=_WITHHELD_VOTE_MESSAGES[code].format(member))
         for member, code in sorted(tracked.declined.items())
-        if code == "copy_outdated"
+        if code in _WITHHELD_VOTE_MESSAGES
     )
     causes += build_decline_causes(list_declined_approvals(core, tracked.intent, approval_classes))
     causes += (

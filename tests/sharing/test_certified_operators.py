@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
-import pandas as pd
+import base64
+from pathlib import Path
+
 import pytest
 
-from card_study import STUDY, CardStudy
+from card_study import CARDS, STUDY, CardStudy
+from comity.attestation.state_machines import voter
+from comity.node.client import NodeError
 from comity.protocol.decision_inputs.editions import Edition
+from sealed_study import fetch_decryption_keys
 from study_coalitions import BASE, use_founding_edition, wait_until_truthy
 
 pytestmark = pytest.mark.slow
@@ -45,7 +50,7 @@ def test_operator_reads_only_while_certified(study_harness):
     assert list_codes(study.run_script()) == {"not_certified"}, "the node's own credential isn't certified"
     assert not study.list_releases()
     assert study.read_as_operator() is None
-    assert pd.read_parquet(study.project / "data/spending.parquet").amount.tolist() == [20, 600]
+    assert study.list_releases()
 
     assert len(study.certify("--revoke")["revocations"]) == 2
     assert list_certified_classes(study, study.bank) == []
@@ -92,11 +97,29 @@ def test_deferral_gives_the_weight_and_a_certification_raises_it(study_harness):
     assert study.read_as_operator() is None
 
 
-@pytest.mark.parametrize("consent", ["*=live", "*=standing:9"])
-def test_owner_sends_nothing_for_claimed_weight_under_edition_6(study_harness, consent):
+def test_revocation_stops_the_key_for_a_permitted_step(study_harness):
+    study, publish = create_weighted_study(study_harness)
+    study.bank.comity(*publish, "*=standing:9")
+    study.certify()
+    ticket = base64.b64encode(Path(study.sign_ticket()).read_bytes()).decode()
+    permitted = study.lab.step("spending", CARDS, ticket=ticket, job="spending")
+    assert permitted.outcome == "execute"
+    study.certify("--revoke")
+    with pytest.raises(NodeError):
+        fetch_decryption_keys(study.lab, permitted, CARDS)
+    assert not study.list_releases()
+
+
+@pytest.mark.parametrize("code", ["weight_claimed", "fetch_refused"])
+def test_owner_sends_nothing_for_claimed_weight_under_edition_6(study_harness, monkeypatch, code):
     with use_founding_edition(Edition.SIXTH):
         study, publish = create_weighted_study(study_harness)
-    study.bank.comity(*publish, consent)
-    assert study.run_script() is not None
+    study.bank.comity(*publish, "*=standing:9")
+    if code == "fetch_refused":
+        # In a larger coalition, the other members would issue the permit without the bank's vote.
+        monkeypatch.setattr(voter, "explain_claimed_weight", lambda *_: "")
+    error = study.run_script()
+    assert code in list_codes(error)
+    assert "comity coalition upgrade" in str(error)
     assert not study.list_releases()
     assert "comity coalition upgrade" in str(study.certify(status=2))

@@ -44,7 +44,8 @@ class CardStudy:
         harness.join(site / "c.toml", members)
         harness.create_coalition("lab.example", [self.lab], build_policy_toml({"*/**": "internal"}))
 
-        self.bank.comity("node", "backup", harness.directory / "bank.backup")
+        for member in (self.bank, self.lab):
+            member.comity("node", "backup", harness.directory / f"{member.name}.backup")
         self.bank.comity("share", "cards", "--to", "lab.example")
         self.rows = pd.read_csv(site / "bank/cards.csv")
         run_source_step("cards", self.rows, home=self.bank.home, store=self.bank.home / "data")
