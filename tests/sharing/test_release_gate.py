@@ -30,7 +30,7 @@ pytestmark = pytest.mark.slow
 
 
 def build_policy(entry=EXPORT):
-    return build_policy_toml({"*/released": entry, "*/**": "open"})
+    return build_policy_toml({"*/released": entry, "*/pooled": "open", "*/**": "open"})
 
 
 def list_read_errors(study, **options):

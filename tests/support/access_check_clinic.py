@@ -67,7 +67,9 @@ def build_release_entry(data_class, more="", to=INSTITUTE):
 
 
 def build_clinic_policy(to=INSTITUTE):
-    classes = {"*/regional": "shared", "*/result": "result", "*/**": "internal"}
+    # An exact entry stops a derived table from inheriting sealing.
+    unsealed = dict.fromkeys(("*/summary", "*/begun", "*/**"), "internal")
+    classes = {"*/regional": "shared", "*/result": "result"} | unsealed
     officer = 'approvals = ["officer"]\n'
     releases = build_release_entry("shared", officer, to) + build_release_entry(
         "result", f"{officer}each_version = true", to
