@@ -29,6 +29,7 @@ from typing import TypeAlias
 import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
+from comity.attestation.evaluation.claimed_weight import explain_claimed_weight
 from comity.attestation.evaluation.evaluation_context import Evaluation, EvaluationContext, EvaluationFault
 from comity.attestation.evaluation.evaluator import evaluate_vote_request
 from comity.attestation.evaluation.owner_objections import lacks_owner_approval
@@ -269,6 +270,8 @@ class Voter:
         )
         if is_supported and self._has_outdated_input(context.intent):
             return (SendDecline(vote_request.id, "copy_outdated"),)
+        if is_supported and (reason := explain_claimed_weight(context, self._identity.member)):
+            return (SendDecline(vote_request.id, "weight_claimed", reason),)
         return self._sign_vote(context, evaluation)
 
     def _evict_old_votes(self, now: int) -> None:

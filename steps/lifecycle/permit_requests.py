@@ -52,6 +52,8 @@ PAUSE_S_MAX: Final = 5.0
 """The bounds on the pause between polls of an undecided intent, used if the node responds immediately instead of
 waiting.
 """
+_WITHHELD_VOTE_CODES: Final = ("copy_outdated", "owner_must_approve", "weight_claimed")
+"""The causes that explain why a member that is reachable doesn't vote."""
 _NEEDS_PREVIEW: Final = "tier"
 """The code of the deferral requirement that waiting can't meet, because the step's code must pass a preview first."""
 
@@ -171,6 +173,9 @@ def _can_waiting_help(response: StepResponse) -> bool:
 
 def describe_pending_needs(response: StepResponse) -> str:
     """Return a phrase that describes what an undecided step is waiting for."""
+    withheld = [c for c in response.causes if c.code in _WITHHELD_VOTE_CODES and "member" in c.parameters]
+    if withheld and response.outcome == "held":
+        return f"an owner's vote: {format_reasons(withheld)}"
     if response.outcome == "held":
         silent = sorted(member for member, vote in response.votes.items() if vote == "silent")
         return "a quorum of members to become reachable" + (
