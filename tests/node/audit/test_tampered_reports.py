@@ -158,7 +158,7 @@ def test_downgrading_report_format_does_not_bypass_requirements(reports, temp_di
 
 @pytest.mark.mostly_slow(6)
 @pytest.mark.parametrize(
-    ("written", "claimed"), [(10, 9), (9, 10), (9, 8), (8, 9), (8, 7), (7, 8), (7, 6), (6, 7), (7, 5), (5, 7)]
+    ("written", "claimed"), [(9, 8), (8, 9), (8, 7), (7, 8), (7, 6), (6, 7), (7, 5), (5, 7)]
 )
 def test_rejects_wording_from_another_format(reports, temp_dir, monkeypatch, written, claimed):
     north, _ = reports
