@@ -167,6 +167,13 @@ class PermittedPartition(PermittedGroup):
         return get_outcomes_by_member(self.claim.index, map(find, self.permit.votes))
 
 
+def is_claim_within_intent(claim: Claim, intent: Intent) -> bool:
+    """Check whether an intent has the group and the partitions that one of a permit's claims refers to."""
+    if claim.index >= len(intent.classes):
+        return False
+    return all(last < len(intent.classes[claim.index].items) for _, last in claim.extent.items)
+
+
 def list_permitted_groups(intent: Intent, claims: Iterable[Claim]) -> list[PermittedGroup]:
     """Return the groups of an intent's outputs that a valid permit allows, each with its part of the permit.
 
@@ -241,7 +248,7 @@ def get_outcomes_by_member(index: int, votes: Iterable[ReadableRecord | None]) -
     outcomes = {
         vote.member: vote.body.judgements[index].outcome
         for vote in votes
-        if vote is not None and isinstance(vote.body, Vote)
+        if vote is not None and isinstance(vote.body, Vote) and index < len(vote.body.judgements)
     }
     return dict(sorted(outcomes.items()))
 

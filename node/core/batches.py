@@ -13,7 +13,6 @@ from typing import Final
 
 import structlog
 
-from comity.attestation.state_machines.record_set import AdmissionResult, RecordSet
 from comity.protocol.limits import FRAME_BYTES_MAX
 from comity.protocol.serialization.envelope import SignedRecord, decode_record, peek_record_id
 from comity.protocol.serialization.kinds import list_kinds_with_trait
@@ -90,8 +89,3 @@ def decode_next_batch(
 def log_internal_error(record: SignedRecord, error: Exception) -> None:
     """Log that a record was rejected because reading it raised an unexpected exception."""
     log.error("record_unbearable", record=record.id.hex(), member=record.header.member, exc_info=error)
-
-
-def admit_records_safely(record_set: RecordSet, offered: list[SignedRecord], source: str) -> AdmissionResult:
-    """Verify records and add them to the record set, which rejects any record that causes a crash."""
-    return record_set.admit(offered, source)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 from typing import TYPE_CHECKING, Final, Literal
 
-from comity.attestation.evaluation.claims import list_permitted_groups
+from comity.attestation.evaluation.claims import is_claim_within_intent, list_permitted_groups
 from comity.node.access_checks.authorization import find_start_blockers
 from comity.node.client.json_values import (
     execution_mode_to_json,
@@ -278,10 +278,12 @@ def build_decision_details(core: CoalitionCore, decision_id: bytes) -> DecisionD
     outputs: list[PermittedPart] = []
     governance: PermitGovernance = {}
     if intent_record is not None and isinstance(body, Permit):
+        # Another member's permit is stored even if it is invalid.
+        claims = [claim for claim in body.claims if is_claim_within_intent(claim, intent_record.body)]
         outputs = [
-            to_permitted_part(output) for output in build_outputs_from_claims(intent_record.body, body.claims)
+            to_permitted_part(output) for output in build_outputs_from_claims(intent_record.body, claims)
         ]
-        permitted = list_permitted_groups(intent_record.body, body.claims)
+        permitted = list_permitted_groups(intent_record.body, claims)
         governance = {
             "governance": [
                 {"asset": output.group.asset} | to_json_value(output.claim.state) for output in permitted

@@ -70,7 +70,8 @@ class RecordFuzzer:
         self.random = Random(seed)
         self.identities = identities
         self.ids = [bytes(32)]
-        """The IDs that mutations may refer to. Add those of the other members' records."""
+        self.targets = {}
+        """The IDs of honest members' records by kind, which malformed records often refer to."""
         self._records = [b"not a record"]
         self._texts = dict.fromkeys(EDGE_TEXTS)
         self._renamed = {}
@@ -90,6 +91,8 @@ class RecordFuzzer:
             derive_sample_digest("actuation of patients"): last_version,
             derive_sample_digest("actuation before"): last_version,
         }
+        # Some rounds claim to decide or carry out an honest member's step.
+        borrowed = self.targets if self.random.random() < 0.3 else {}
         records = {}
         for kind, sample in samples.items():
             template = next_epoch if kind == "epoch" else sample
@@ -111,10 +114,17 @@ class RecordFuzzer:
             if kind == "vote":
                 records["second vote"] = self._sign(template, header, body | {"salt": bytes(32)})
             if kind != "epoch":
-                self._renamed[sample.id] = records[kind].id
+                is_borrowed = kind in borrowed and kind != "credential" and self.random.random() < 0.8
+                self._renamed[sample.id] = (
+                    self.random.choice(borrowed[kind]) if is_borrowed else records[kind].id
+                )
             self.ids.append(records[kind].id)
             self._records = [*self._records[-60:], records[kind].to_bytes()]
         return records
+
+    def mutate_record(self, record):
+        """Return a changed version of a genuine record of this member's node."""
+        return self._sign(record, to_tree(record.header), to_tree(decode_body(record)), chance=1)
 
     def _translate(self, value, field=""):
         """Replace the IDs and times in part of a sample record with those of the real coalition."""
@@ -146,13 +156,13 @@ class RecordFuzzer:
             return replace(self.identities["node"], signer=signer, authority=self._renamed[authority])
         return self.identities["node"]
 
-    def _sign(self, template, header, body):
+    def _sign(self, template, header, body, chance=0.6):
         """Sign a record, usually after mutating it. Its header is always well-formed."""
         identity = self._choose_identity(template)
         form = template.kind.form
         header = header | {"member": NORTH, "key": identity.signer.key_id, "coalition": identity.coalition}
         header["authority"] = identity.authority
-        attempts = ATTEMPTS if self.random.random() < 0.6 else 0
+        attempts = ATTEMPTS if self.random.random() < chance else 0
         for attempt in range(attempts, -1, -1):
             new_header = header
             new_body = body
@@ -178,7 +188,9 @@ class RecordFuzzer:
     def _mutate_struct(self, info, value, names=None):
         fields = [f for f in info.fields if f.name not in ("salt", "critical")]
         fields = [f for f in fields if names is None or f.name in names] or info.fields
-        field = self.random.choice(fields)
+        # The schema doesn't check embedded records and other opaque bytes, so choose them more often.
+        weights = [4 if isinstance(f.type, mi.BytesType) and f.type.max_length != 32 else 1 for f in fields]
+        (field,) = self.random.choices(fields, weights)
         return value | {field.encode_name: self._mutate(field.type, value.get(field.encode_name))}
 
     def _mutate(self, info, value):
@@ -210,10 +222,15 @@ class RecordFuzzer:
                 texts = choice((EDGE_TEXTS, list(self._texts), list_protocol_words()))
                 return choice([t for t in texts if re.search(info.pattern or "", t)] or ["a"])
             case mi.BytesType() if info.max_length == 32:
-                return choice((choice(self.ids), choice(self.ids[-40:]), self._epoch.id, sha256(b"unknown")))
+                target = choice(choice(list(self.targets.values())))
+                return choice(
+                    (choice(self.ids), choice(self.ids[-40:]), target, self._epoch.id, sha256(b"unknown"))
+                )
             case mi.BytesType():
                 record = choice(self._records)
-                return choice((record, record[:-1], b"not a record", bytes(info.min_length or 0)))
+                return choice(
+                    (record, record[:-1], record + b"0", b"not a record", bytes(info.min_length or 0))
+                )
             case mi.LiteralType():
                 return choice(info.values)
             case mi.EnumType():

@@ -1,5 +1,7 @@
 """Tests bundles with a permit that mixes two intents, or with many records under delegated credentials."""
 
+from functools import partial
+
 import msgspec
 import pytest
 
@@ -31,17 +33,22 @@ def test_permit_that_cites_the_vote_request_of_another_intent_fails_with_ask_mix
 def test_bundle_verifies_if_many_credentials_sort_before_their_delegator():
     coalition = MemoryCoalition()
     north = coalition[NORTH]
-    root = north.credential("operator/root", delegations=2)
-    # A bundle is sorted by ID, so choose a delegator that comes after most records.
-    candidates = {
-        f"operator/{n}": north.credential(f"operator/{n}", delegator="operator/root") for n in range(50)
-    }
-    name = max(candidates, key=lambda name: candidates[name].id)
-    agents = [
-        north.credential(f"agent/{n}", delegator=name, delegations=0)
-        for n in range(WAITING_RECORDS_MAX + 100)
-    ]
-    assert sum(agent.id < candidates[name].id for agent in agents) > WAITING_RECORDS_MAX
-    north.record_set.admit([root, candidates[name], *agents])
-    data = export_bundle([agent.id for agent in agents], north.record_set).to_bytes()
-    assert verify_bundle(data, build_genesis_roots(coalition), ENGINES).records == len(agents) + 2
+    chain = [north.credential("operator/root", delegations=3)]
+    # A bundle is sorted by ID. Put the first delegate last, and the second in the middle of the agents.
+    for name, delegator, delegations, rank in (("a", "root", 2, -1), ("b", "a", 1, 50)):
+        issue = partial(
+            north.credential, f"operator/{name}", delegator=f"operator/{delegator}", delegations=delegations
+        )
+        limits = sorted(range(100), key=lambda limit, issue=issue: issue(rows_max=limit).id)
+        chain.append(issue(rows_max=limits[rank]))
+    agents = []
+    targets = []
+    for number in range(800):
+        agents.append(north.credential(f"agent/{number}", delegator="operator/b"))
+        agents.append(north.credential(f"agent/sub{number}", delegator=f"agent/{number}", delegations=0))
+        targets.append(agents[-1].id)
+    assert sum(agent.id < chain[2].id for agent in agents) > WAITING_RECORDS_MAX
+    assert sum(chain[2].id < agent.id < chain[1].id for agent in agents) > WAITING_RECORDS_MAX
+    north.record_set.admit([*chain, *agents])
+    data = export_bundle(targets, north.record_set).to_bytes()
+    assert verify_bundle(data, build_genesis_roots(coalition), ENGINES).records == len(agents) + len(chain)

@@ -10,8 +10,9 @@ import sys
 import time
 import traceback
 from collections import Counter
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 
 import msgspec
 import pytest
@@ -21,14 +22,26 @@ import trio
 from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
 from comity.attestation.authority.epochs import get_next_approval_method, verify_genesis, verify_successor
 from comity.attestation.authority.signing import SigningKey, add_signature
+from comity.attestation.evaluation.claims import get_outcomes_by_member
 from comity.attestation.state_machines import record_set as record_set_module
 from comity.attestation.state_machines.voter import VoteRequestArrived
 from comity.node.client import NodeError
-from comity.node.client.step_schemas import OutputSpec, StepRequest
 from comity.node.core import verified_feed
 from comity.node.core.peer_requests import handle_peer_request
+from comity.node.node_dir.config import read_config, write_config
 from comity.node.node_dir.keystore import derive_salt_key, load_seed
-from comity.protocol.bodies.governance import AssetRule, AuthorityClass, Commit, Credential, Prepare, Taxonomy
+from comity.node.store.snapshot import read_records_of_kind
+from comity.node.views.intents_and_decisions import build_decision_details
+from comity.protocol.bodies.governance import (
+    AssetRule,
+    AuthorityClass,
+    Commit,
+    Credential,
+    Prepare,
+    Purpose,
+    Taxonomy,
+)
+from comity.protocol.bodies.outcome import Extent
 from comity.protocol.exchange.frames import (
     FeedFrame,
     OfferFrame,
@@ -36,15 +49,24 @@ from comity.protocol.exchange.frames import (
     decode_response,
     encode_frame,
 )
+from comity.protocol.serialization.body_decoding import decode_body
 from comity.protocol.serialization.kinds import KINDS
-from in_process_nodes import LocalTransport, create_coalition, create_signing_context, open_node_group
+from command_line import run_comity
+from in_process_nodes import (
+    LocalTransport,
+    create_coalition,
+    create_signing_context,
+    open_node_group,
+)
 from memory_coalition import BOARD, INSTITUTE, START, MemoryCoalition
 from memory_store import MemoryStore
 from next_epochs import build_next_epoch, sign_ballot_commits
-from node_barrier import settle_async
+from node_barrier import UNTIL_SETTLED_S
 from record_fuzzing import RecordFuzzer
 from sample_records import NORTH, SOUTH, build_sample_policy
+from study_coalitions import APPROVED, DEFERRED, StudyMember, build_asset_rule
 from virtual_time_nodes import create_standalone_core
+from web_ui_session import WebUiSession
 
 ROUNDS = int(os.environ.get("COMITY_FUZZ_ROUNDS", "4"))
 """The number of records of each kind to send before the epoch change, and again after it."""
@@ -138,21 +160,40 @@ def test_record_that_crashes_its_reader_does_not_lose_the_rest_of_a_vote_request
     assert [line["record"] for line in log_lines if line["level"] == "error"] == [poison.id.hex()]
 
 
+@pytest.mark.parametrize("change", [{"index": 7}, {"extent": Extent(items=((0, 7),))}])
+def test_permit_for_outputs_that_its_intent_lacks_can_be_displayed(change):
+    coalition = MemoryCoalition()
+    core = create_standalone_core(coalition, INSTITUTE)
+    tracked = coalition.decide(coalition[BOARD].intent("plain/a"))
+    claim = msgspec.structs.replace(tracked.permit.body.claims[0], **change)
+    body = msgspec.structs.replace(tracked.permit.body, claims=(claim,))
+    permit = coalition[BOARD].node.create_record("permit", body, START, subject=(tracked.intent.id,))
+    core.admit_records([tracked.intent.record, tracked.ask.record, *tracked.list_signed_votes(), permit])
+    assert build_decision_details(core, permit.id)["outputs"] == []
+    assert get_outcomes_by_member(7, tracked.votes.values()) == {}
+
+
 class FuzzedCoalition:
     """Three honest nodes, and the keys of a fourth member, which sends its records to one of them."""
 
     def __init__(self, directory, group):
         policy = build_sample_policy()
-        policy = msgspec.structs.replace(policy, assets=(*policy.assets, AssetRule("*/plain/**", "plain")))
+        assets = (AssetRule("*/plain/**", "plain"), AssetRule("*/waits", "plain"), *policy.assets)
+        rules = policy.rules + build_asset_rule("waits", DEFERRED, APPROVED)
+        purposes = (*policy.purposes, Purpose("study"))
+        policy = msgspec.structs.replace(policy, assets=assets, rules=rules, purposes=purposes)
         taxonomy = Taxonomy(bytes(32), (AuthorityClass("health/data-steward", 600_000),))
         self.homes = create_coalition(directory, (NORTH, *HONEST), policy=policy, taxonomy=taxonomy)
+        for home in self.homes.values():
+            # With gossip, the honest nodes would get the genuine versions that the fuzzer replaces.
+            config = replace(read_config(home.config), gossip=False, page_listen="127.0.0.1:0")
+            write_config(home.config, config, replace=True)
         self.group = group
         self.file = create_signing_context(self.homes[NORTH]).read_coalition_file()
         self.epoch = verify_genesis(self.file.epochs[0])
         self.identities = {member: self._load_identities(member) for member in self.homes}
         self.nodes = {}
         self.handlers = {}
-        self.runs = 0
 
     def _load_identities(self, member):
         home = self.homes[member]
@@ -167,7 +208,7 @@ class FuzzedCoalition:
             "node": SigningIdentity(member, key, derive_salt_key(seed), certificate.id, self.epoch.coalition),
         }
 
-    async def restart(self):
+    async def restart(self, members=HONEST):
         def create_transport(contents, handler):
             self.handlers[contents.config.member] = handler
             key = SigningKey.from_seed(contents.transport_seed).public_key.value
@@ -175,10 +216,11 @@ class FuzzedCoalition:
 
         for node in self.nodes.values():
             await node.shut_down()
-        for member in HONEST:
+        self.nodes = {}
+        for member in members:
             self.nodes[member] = await self.group.start(self.homes[member], make_transport=create_transport)
         for node in self.nodes.values():
-            await node.wait_for_members(len(HONEST))
+            await node.wait_for_members(len(members))
 
     async def send(self, frame, member=SOUTH):
         return decode_response(await self.handlers[member](f"spiffe://{NORTH}/node/n1", encode_frame(frame)))
@@ -210,48 +252,65 @@ class FuzzedCoalition:
             await self.send(OfferFrame(records=(record.to_bytes(),)), member)
             await node.wait_for_status(lambda status: status["epoch"] == self.epoch.number)
 
-    async def issue_credential(self):
+    async def issue_credential(self, member):
         now = int(time.time())
-        south = self.identities[SOUTH]
-        scope = (("health/data-steward",), ("materialize",), (f"{SOUTH}/**",), ("production",))
-        subject = f"spiffe://{SOUTH}/automation/main"
-        body = Credential(
-            NO_SALT, subject, "automation", south["node"].signer.public_key, *scope, now - 60, now + 86_400
+        keys = self.identities[member]
+        holder = (f"spiffe://{member}/automation/main", "automation", keys["node"].signer.public_key)
+        scope = (("health/data-steward",), ("materialize",), (f"{member}/**",), ("production",))
+        body = Credential(NO_SALT, *holder, *scope, now - 60, now + 86_400)
+        record = keys["organization"].create_record("credential", body, now, name="automation/main")
+        await self.nodes[member].call_api(lambda client: client.submit_record(record.to_bytes()), "operator")
+        for other in self.nodes:
+            await self.send(OfferFrame(records=(record.to_bytes(),)), other)
+
+    async def call(self, member, method, *arguments, **options):
+        """Call a method of `StudyMember`, such as `materialize`."""
+        caller = StudyMember(member, self.homes[member].path)
+        return await trio.to_thread.run_sync(partial(method, caller, *arguments, **options))
+
+    def list_records(self, member, kind):
+        return read_records_of_kind(
+            self.homes[member].store, kind, coalition=self.epoch.coalition, member=member
         )
-        record = south["organization"].create_record("credential", body, now, name="automation/main")
-        await self.nodes[SOUTH].call_api(lambda client: client.submit_record(record.to_bytes()), "operator")
-        return record.id
-
-    async def run_step(self):
-        """Check that the honest members permit a step, and return its intent's ID."""
-        self.runs += 1
-        outputs = [OutputSpec(asset="plain/a")]
-        request = StepRequest(
-            "dagster",
-            f"run-{self.runs}",
-            "a",
-            job="job",
-            code="ab" * 32,
-            outputs=outputs,
-            purpose="survival_study",
-        )
-        response = await self.nodes[SOUTH].call_api(lambda client: client.submit_step(request))
-        response = await self.nodes[SOUTH].call_api(lambda client: client.get_step(response.intent, 30))
-        assert response.outcome == "execute", response
-        return bytes.fromhex(response.intent)
 
 
-def read_everything(node, records):
-    """Request every listing and every record's details, and return the records that the node has stored.
+@contextmanager
+def log_failure():
+    """Log an exception instead of raising it, so that one fuzz run reports all of its failures."""
+    try:
+        yield
+    except Exception:  # noqa: BLE001
+        structlog.get_logger().exception("lookup_failed")
+
+
+def read_partner_asset(member, asset):
+    """Request a step that reads an asset, and look the asset up. Any response will do, except an internal error."""
+    client = member.reader()
+    lookups = (
+        client.get_explanation,
+        client.get_lineage,
+        client.list_asset_uses,
+        client.list_version_reports,
+    )
+    for lookup in (partial(member.step, "plain/derived", wait_s=UNTIL_SETTLED_S), *lookups):
+        with suppress(NodeError):
+            lookup(asset)
+
+
+def read_everything(member, records):
+    """Request every listing, report, and record, and return the records that the node has stored.
 
     An internal error appears in the node's log.
     """
-    client = node.create_client("reader")
+    client = member.reader()
     for name in LISTINGS:
-        with suppress(NodeError):
+        with log_failure():
             getattr(client, name)()
-    node.create_client().list_partner_assets()
-    node.create_client().get_governed_assets()
+    member.bridge.list_partner_assets()
+    with WebUiSession(member.comity("page")["link"]) as session:
+        for route in ("overview", "waiting", "decided", "people", "agents", "questions"):
+            with log_failure():
+                session.get(route, limit=100)
     stored = []
     for record in records:
         lookups = [client.get_record]
@@ -261,22 +320,49 @@ def read_everything(node, records):
             with suppress(NodeError):
                 lookup(record.id.hex())
                 stored += [record] if lookup == client.get_record else []
+    # Status 1 reports a finding. An unexpected exception isn't caught.
+    for command in (("node", "doctor"), ("audit", "--out", member.home.with_name("report"))):
+        with log_failure():
+            result = run_comity(*command, "--home", member.home, status=None)
+            assert result.status in (0, 1), result
     return stored
 
 
+@pytest.mark.slow
 async def test_nodes_keep_deciding_after_malformed_records_of_every_kind(temp_dir, log_lines):
     sent = []
     responses = Counter()
     async with open_node_group() as group:
+        # All four members do honest work. The first epoch change enables ballots.
         coalition = FuzzedCoalition(temp_dir, group)
-        fuzzer = RecordFuzzer(SEED, coalition.identities[NORTH])
-        await coalition.restart()
-        # The first change enables ballots.
+        await coalition.restart((NORTH, *HONEST))
         await coalition.change_epoch()
-        fuzzer.ids += (await coalition.issue_credential(), await coalition.run_step())
+        for member in (NORTH, SOUTH):
+            await coalition.issue_credential(member)
+        for number in range(2 * ROUNDS):
+            await coalition.call(NORTH, StudyMember.materialize, f"plain/v{number}", columns=("id", "age"))
+        await coalition.call(SOUTH, StudyMember.materialize, "plain/a")
+        assert (
+            await coalition.call(SOUTH, StudyMember.step, "waits", wait_s=UNTIL_SETTLED_S)
+        ).outcome == "defer"
+        await coalition.restart()
+        fuzzer = RecordFuzzer(SEED, coalition.identities[NORTH])
+        for kind in ("credential", "intent", "ask", "vote", "permit", "start", "actuation"):
+            fuzzer.targets[kind] = [record.id for record in coalition.list_records(SOUTH, kind)]
+        versions = sorted(
+            coalition.list_records(NORTH, "actuation"), key=lambda record: decode_body(record).asset
+        )
+        evidence = [
+            r.to_bytes() for kind in ("vote", "permit", "start") for r in coalition.list_records(NORTH, kind)
+        ]
+        evidence += (r.to_bytes() for member in HONEST for r in coalition.list_records(member, "vote"))
+        await coalition.send(OfferFrame(records=tuple(evidence)))
+
         for _ in range(2):
             for _ in range(ROUNDS):
                 records = fuzzer.build_round(coalition.epoch, coalition.draft_next_epoch(), int(time.time()))
+                version = versions.pop()
+                records["version"] = fuzzer.mutate_record(version)
                 encoded = tuple(record.to_bytes() for record in records.values())
                 # Records can arrive with a vote request, or on their own.
                 frames = [
@@ -287,16 +373,17 @@ async def test_nodes_keep_deciding_after_malformed_records_of_every_kind(temp_di
                 for frame in frames:
                     response = await coalition.send(frame)
                     responses[getattr(response, "code", type(response).__name__)] += 1
+                await coalition.call(SOUTH, read_partner_asset, decode_body(version).asset)
                 sent += records.values()
-            await coalition.run_step()
+            await coalition.call(SOUTH, StudyMember.materialize, "plain/a")
             await coalition.change_epoch()
             await coalition.restart()
-            fuzzer.ids.append(await coalition.run_step())
-        stored = await trio.to_thread.run_sync(read_everything, coalition.nodes[SOUTH], sent)
-        await settle_async()
-    failures = Counter(line["exception"][-900:] for line in log_lines if "exception" in line)
+            await coalition.call(SOUTH, StudyMember.materialize, "plain/b", "plain/a")
+        stored = await coalition.call(SOUTH, read_everything, sent)
     sys.stdout.write(
         f"Sent {len(sent)} records, and {len(stored)} were stored. Responses: {dict(responses)}\n"
     )
+    failures = {line["exception"][-900:] for line in log_lines if "exception" in line}
     assert not failures, "\n\n".join(failures)
-    assert set(KINDS) - {record.header.kind for record in stored} <= {"epoch"}
+    assert {record.header.kind for record in sent} == set(KINDS)
+    assert len(stored) > len(sent) / 2
