@@ -31,7 +31,7 @@ _RELEASED_ENGINE_IDS: Final = {
     bytes.fromhex("1701ed005089f7d1465bbb6a5278032c8532392665d7a0ad58bbd9d1f47e9b37"): Edition.FOURTH,
     bytes.fromhex("12a6510648676c39e2f7d99732576ad0c7a0f3c76869d334ef5b736f7577419d"): Edition.FIFTH,
     bytes.fromhex("e2f51900a9e5bad22aa905f44f7c6121adc5d064b2b8a27b0e1484ec956d924f"): Edition.SIXTH,
-    bytes.fromhex("f9316a4d2c680f1e7b5f0be9e5546aea6e0fb8b89a26ad7f492c975755704228"): Edition.SEVENTH,
+    bytes.fromhex("789ca4dce1d2349a599f197e7d8e3dfd9f95255d43b11fdc6cda6b9f281ef048"): Edition.SEVENTH,
 }
 """The engine ID that each edition had when it was released. For a node, this is only a hint about which ID to compute
 first.

@@ -24,8 +24,8 @@ _GAPS_WITH_PARTNERS: Final = {
         "You can't certify a partner's operator, so a partner's classes are its own claim.",
         (
             "Voters accept a partner's own approvals, reviews, and weight for a step that reads your data. Your"
-            " node withholds its vote, files, and keys from such a step, but that doesn't protect an unsealed copy"
-            " that the partner already has if you gave standing consent."
+            " node withholds its vote, files, and keys from such a step. But if you gave standing consent, the step"
+            " can still read an unsealed copy that the partner already has."
         ),
     ),
 }

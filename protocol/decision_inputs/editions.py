@@ -73,8 +73,9 @@ class Edition(enum.IntEnum):
     against.
     """
     SEVENTH = 7
-    """Only an owner decides about its data. A waiver of consent keeps column classes, and voters refuse a copy of a
-    masked column that can't be masked.
+    """Only an owner decides about its data. Approvals and reviews come from the owners, a member can certify a
+    partner's credential, and a requester's own claims add less weight. A waiver of consent keeps column classes, and
+    voters refuse a copy of a masked column that can't be masked.
     """
 
 
@@ -132,6 +133,11 @@ UPGRADE_NOTES: Final = {
         (
             "Waivers, including existing ones, no longer remove column classes such as `personal` from derived"
             " tables, unless they were signed with `comity waive --column-classes`."
+        ),
+        (
+            "A step that reads another member's data needs its approvals and code reviews from that data's owners,"
+            " and gets no weight from the requester's own claims. For every step, an approver must be a person,"
+            " and fills only one role."
         ),
     ),
 }
