@@ -22,7 +22,7 @@ from comity.attestation.authority.credentials import (
 from comity.attestation.authority.findings import Finding
 from comity.attestation.bundles.offline import build_vote_context, list_differing_vote_fields
 from comity.attestation.evaluation.adverse import AdverseEffects, evaluate_adverse_records
-from comity.attestation.evaluation.approvals import evaluate_approvals
+from comity.attestation.evaluation.approvals import evaluate_approvals, list_approvers
 from comity.attestation.evaluation.claims import list_columns_in_extent
 from comity.attestation.evaluation.evaluation_context import (
     Evaluation,
@@ -42,6 +42,7 @@ from comity.node.client.problems import RequestRefusedError, build_not_found_err
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.code_reviews import build_statement_summary
 from comity.node.derived_state.intent_status import find_latest_decision
+from comity.node.derived_state.signer_owners import find_approver_problem
 from comity.node.messages.coded_reasons import (
     convert_cause_to_reason,
     convert_need_to_reason,
@@ -59,6 +60,7 @@ from comity.protocol.bodies.execution import (
 )
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.bodies.outcome import Outcome, convert_ranges_to_indices
+from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.decision_inputs.record_dependencies import collect_request_dependencies
 from comity.protocol.serialization.verified import (
     AnyRecord,
@@ -301,7 +303,7 @@ def _build_trace_details(
         "relied": len(context.dependency_records),
         "authority": _build_authority_section(context, valid_records, adverse),
         "evidence": _build_evidence_section(context, valid_records),
-        "approvals": _build_approvals_section(context, valid_records),
+        "approvals": _build_approvals_section(core, context, valid_records),
         "adverse": _build_adverse_section(context, adverse),
         "classes": [
             _describe_partition_group(
@@ -403,7 +405,7 @@ def _build_evidence_section(
 
 
 def _build_approvals_section(
-    context: EvaluationContext, valid_records: Mapping[bytes, AnyRecord]
+    core: CoalitionCore, context: EvaluationContext, valid_records: Mapping[bytes, AnyRecord]
 ) -> list[TraceApproval]:
     """List each approval that the vote request references, with its authority classes or the reason it is invalid."""
     governance = context.governance
@@ -424,12 +426,17 @@ def _build_approvals_section(
             context.intent, chain, with_one_approval, governance.epoch, governance.taxonomy, t
         )
         reasons = [str(note.cause.parameters.get("reason", "")) for note in notes]
+        if governance.edition >= Edition.SEVENTH:
+            approvers = list_approvers(
+                context.intent, chain, with_one_approval, governance.epoch, governance.taxonomy, t
+            )
+            reasons += filter(None, (find_approver_problem(core, context.intent, each) for each in approvers))
         rows.append(
             {
                 "approval": record_id.hex(),
                 "member": approvals[record_id].member,
                 "credential": (approvals[record_id].authority or b"").hex(),
-                "counts": not notes,
+                "counts": not reasons,
                 "because": reasons[0] if reasons else "",
                 "classes": sorted(classes),
             }
