@@ -18,6 +18,8 @@ RECENT_INTENTS_MAX: Final = 200
 
 def iter_inheritance_changes(core: CoalitionCore, draft_core: CoalitionCore) -> Iterator[InheritanceChange]:
     """Yield each member's tables that would stop being sealed, or stop inheriting their inputs' data classes."""
+    if [bundle.policy for bundle in core.policies] == [bundle.policy for bundle in draft_core.policies]:
+        return
     for asset, inputs in _iter_tables(core):
         draft_inputs = [(draft_core if holder is core else holder, version) for holder, version in inputs]
         is_unsealed = will_be_sealed(core, asset, inputs) and not will_be_sealed(
