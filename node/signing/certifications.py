@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from comity.attestation.authority.authoring import NO_SALT, SigningIdentity
 from comity.attestation.bundles.engine_ids import ENGINES
 from comity.attestation.evaluation.certifications import CERTIFIED
+from comity.attestation.policy.engine import expand_class_ancestors
 from comity.node.clock import DAY_S
 from comity.node.derived_state.record_limits import suggest_upgrade
 from comity.node.messages.escaping import quote_for_shell
@@ -51,12 +52,7 @@ def sign_certification(
             f"{coalition['name']} uses edition {edition.value} of the evaluation rules, which ignores"
             f" certifications. {suggest_upgrade(coalition['name'])}"
         )
-    if not any(c["name"] == name and identity.member in c["issuers"] for c in coalition["authority_classes"]):
-        raise ConfigError(
-            f"The taxonomy doesn't reserve the class {name!r:.80} to {identity.member}, so you can't certify it."
-            f' Give the class `issuers = ["{identity.member}"]` in the taxonomy file, and propose the change with:',
-            command=f"comity policy publish --coalition {quote_for_shell(coalition['name'])} --taxonomy FILE",
-        )
+    _require_reserved_class(coalition, name, identity.member)
     if credential["state"] not in ("in force", "not yet"):
         raise ConfigError(
             f"The credential of {credential['subject']} is {credential['state']}. To find the current one, run:",
@@ -66,6 +62,30 @@ def sign_certification(
     body = Observation(NO_SALT, CERTIFIED, not_after=not_after, parameters={"class": name})
     subject = (bytes.fromhex(credential["credential"]),)
     return identity.create_record("observation", body, now(), subject=subject, outcome="observed"), not_after
+
+
+def _require_reserved_class(coalition: Coalition, name: str, member: str) -> None:
+    """Refuse a class that isn't reserved to `member`, or that anyone can obtain through one of its subclasses."""
+    classes = coalition["authority_classes"]
+    parents = {entry["name"]: entry["within"] for entry in classes if "within" in entry}
+    open_subclasses = [
+        entry["name"]
+        for entry in classes
+        if not entry["issuers"] and name in expand_class_ancestors([entry["name"]], parents)
+    ]
+    if not any(entry["name"] == name and member in entry["issuers"] for entry in classes):
+        problem = f"The taxonomy doesn't reserve the class {name!r:.80} to {member}. Give that class"
+    elif open_subclasses:
+        problem = (
+            f"Any member can obtain {name} without a certification, by issuing {', '.join(open_subclasses)}."
+            " Give each such subclass"
+        )
+    else:
+        return
+    raise ConfigError(
+        f'Nothing was certified. {problem} `issuers = ["{member}"]` in the taxonomy file, and propose the change:',
+        command=f"comity policy publish --coalition {quote_for_shell(coalition['name'])} --taxonomy FILE",
+    )
 
 
 def sign_certification_revocations(

@@ -57,6 +57,26 @@ def test_operator_reads_only_while_certified(study_harness):
     assert list_codes(study.read_as_operator()) == {"not_certified"}
 
 
+def test_open_subclass_stops_certification_until_the_printed_fix_reserves_it(study_harness):
+    study = CardStudy(study_harness)
+    site = study.project.parent
+    taxonomy = site / "taxonomy.toml"
+
+    def append_to_taxonomy(text):
+        taxonomy.write_text(taxonomy.read_text() + text)
+        draft = site / f"next-{len(text)}.toml"
+        study.bank.comity("policy", "publish", site / "study.toml", "--taxonomy", taxonomy, "--out", draft)
+        for member in (study.lab, study.auditor):
+            member.comity("coalition", "sign", draft, "--yes")
+        for member in (study.bank, study.lab, study.auditor):
+            member.comity("coalition", "join", draft)
+
+    append_to_taxonomy('[[classes]]\nname = "trainee"\nweight = 1\nwithin = "certified"\n')
+    message = study.certify(status=2)["error"]["message"]
+    append_to_taxonomy(message.split("`")[1])
+    study.certify()
+
+
 def issue_heavier_credential(study):
     """Give the lab's node a credential that succeeds its first one, which raises its claimed weight to 676,000."""
     rows = study.lab.reader("study").list_credentials()
