@@ -26,6 +26,7 @@ from comity.node.messages.reason_text import format_cause
 from comity.protocol.bodies.execution import MaterializationRecord, Start, Vote, VoteRequest
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.decision_inputs.record_dependencies import collect_request_dependencies
+from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 
 def _build_expired_permit_condition(core: CoalitionCore, reason: str) -> UnmetCondition:
@@ -104,6 +105,8 @@ def check_permit_certificate(request: AccessRequest[AccessKind]) -> Iterator[Unm
                 yield UnmetCondition(CodedReason("key_refused", message=text), core)
             if lacks_owner_approval(context, core.identity.member):
                 text = format_cause("owner_must_approve", {"member": core.identity.member})
+                text += f". Once they have signed for intent {intent.id.hex()[:16]}, rerun the step after"
+                text += f" {format_utc_timestamp(permit.body.expires)}, when its permit expires"
                 yield UnmetCondition(CodedReason("key_refused", message=text), core)
 
 

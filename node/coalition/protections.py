@@ -17,7 +17,7 @@ from comity.attestation.policy.count_lint import MIN_COUNT, MIN_GROUP_ROWS
 from comity.attestation.policy.exports import get_export_settings
 from comity.attestation.policy.lint import collect_names_in_rules
 from comity.attestation.policy.possible_values import TextDomain
-from comity.attestation.policy.releases import EVERYBODY, is_class_within
+from comity.attestation.policy.releases import EVERYBODY, get_release_terms_for_classes, is_class_within
 from comity.attestation.policy.rules import ACTIONS, ParsedRule, parse_rules
 from comity.attestation.policy.satisfiability import (
     RequestAssumptions,
@@ -31,7 +31,7 @@ from comity.node.client.problems import format_truncated_list
 from comity.node.derived_state.export_entries import is_retired
 from comity.node.derived_state.list_settings import format_age, list_limited_assets, read_policy_list_limits
 from comity.node.messages.coded_reasons import convert_obligation_to_reason
-from comity.protocol.bodies.governance import AssetRule, Policy
+from comity.protocol.bodies.governance import AssetRule, Policy, Release
 from comity.protocol.bodies.outcome import Obligation, OutcomeKind
 from comity.protocol.decision_inputs.column_classes import (
     PERSONAL,
@@ -578,31 +578,23 @@ def _is_sealed(policy: Policy, entry: AssetRule | None) -> bool:
 def _has_no_wider_releases(
     new: Policy, new_entry: AssetRule | None, old: Policy, old_entry: AssetRule
 ) -> bool:
-    """Check that a new policy doesn't make it easier than the old one to release an asset to partners.
-
-    The check compares the policies' `[[releases]]` entries. Each new or changed entry must be at least as strict as
-    every old entry for the same recipient.
-    """
-    before = _get_releases(old, old_entry)
-    for member, approvals, each_version in _get_releases(new, new_entry) - before:
-        earlier = [release for release in before if release[0] in (member, EVERYBODY)]
-        if not earlier:
+    """Check that a new policy doesn't make it easier than the old one to release an asset to any partner."""
+    if new_entry is None:
+        return True
+    # `EVERYBODY` stands for the members that no entry lists.
+    recipients = {member for release in (*new.releases, *old.releases) for member in release.recipients}
+    for member in recipients | {EVERYBODY}:
+        after = get_release_terms_for_classes([new], [new_entry.data_class], member)
+        before = get_release_terms_for_classes([old], [old_entry.data_class], member)
+        if after.withheld:
+            continue
+        if before.withheld or not set(before.each_version) <= set(after.each_version):
             return False
-        if any(
-            not set(needed) <= set(approvals) or by_version > each_version
-            for _, needed, by_version in earlier
-        ):
-            return False
-        if member == EVERYBODY and len(earlier) < len(before):
-            # A release to all members may take precedence over a stricter release to one member.
-            return False
+        for earlier in (release for release in before.releases if release.approvals):
+            if not any(_is_as_strict(release, earlier) for release in after.releases):
+                return False
     return True
 
 
-def _get_releases(policy: Policy, entry: AssetRule | None) -> set[tuple[str, tuple[str, ...], bool]]:
-    return {
-        (member, release.approvals, release.each_version)
-        for release in policy.releases
-        if entry and is_class_within(entry.data_class, release.data_class)
-        for member in release.recipients
-    }
+def _is_as_strict(new: Release, old: Release) -> bool:
+    return set(old.approvals) <= set(new.approvals) and set(new.approvers) <= set(old.approvers)
