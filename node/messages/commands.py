@@ -34,7 +34,7 @@ They use the current directory's local node if no node directory is specified an
 """
 COMMANDS_NEEDING_HOME: Final = (COMMANDS_NEEDING_COALITION - READ_ONLY_COMMANDS) | _parse_command_list(
     """approve, ticket, agent narrow, agent resume, agent suspend, credential revoke, intent withdraw,
-    verification publish, code author, code review, code withdraw, invalidate"""
+    verification publish, code author, code review, code withdraw, credential certify, invalidate"""
 )
 """Commands that must be given a local node's directory explicitly."""
 
