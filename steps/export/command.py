@@ -288,12 +288,13 @@ class Export:
 
     def _count_source_rows(self) -> int:
         """Count the source's rows for the approver, because no record specifies them."""
+        self._show_progress("counting the source's rows for the approver")
         source = self._create_source()
         with (
             translate_store_errors(StepRefused, f"Cannot read the source of {self._asset.name}", None),
             source.open_snapshot(),
         ):
-            return sum(int(batch.num_rows) for batch in self._read_rows(source.open_reader()))
+            return sum(int(batch.num_rows) for batch in source.open_reader())
 
     def _read_rows(self, reader: Any) -> Any:
         def iter_batches() -> Iterator[Any]:

@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import duckdb
 import pytest
 
 from agents import CredentialHolder
@@ -84,3 +85,16 @@ def test_declined_export_is_not_said_to_wait_for_the_decline(shop, approve):
     message = shop.export(status=75)["error"]["message"]
 
     assert message.index("officer authority class") < message.index("too early")
+
+
+def test_rows_of_a_database_source_are_counted(shop, approve):
+    with duckdb.connect("shop.duckdb") as connection:
+        connection.execute(
+            "create table customers as select 'c' || range as id, 'north' as region from range(42)"
+        )
+    options = ("--table", "customers", "--wait")
+    shown = approve(shop.export(*options, 0, source="shop.duckdb", status=75))
+    shop.export(*options, 20, source="shop.duckdb")
+
+    assert "42, according to" in " ".join(shown.split())
+    assert len(read_sent_rows()["id"]) == 42
