@@ -332,17 +332,15 @@ def list_credential_entries(core: CoalitionCore) -> list[CredentialEntry]:
     for record in core.record_set.list_by_type(Credential):
         body = record.body
         terms: CredentialTerms = to_json_value(body)
-        rows.append(
-            {
-                "credential": record.id.hex(),
-                "member": record.member,
-                **compute_credential_state(core, record, replaced, now),
-                "under": record.authority.hex() if record.authority is not None else "",
-                "classes_unknown": sorted(set(body.classes) - known_classes) if known_classes else [],
-                **terms,
-            }
-        )
-        if record.id in certifications:
-            rows[-1]["certifications"] = certifications[record.id]
+        row: CredentialEntry = {
+            "credential": record.id.hex(),
+            "member": record.member,
+            **compute_credential_state(core, record, replaced, now),
+            "under": record.authority.hex() if record.authority is not None else "",
+            "classes_unknown": sorted(set(body.classes) - known_classes) if known_classes else [],
+            **terms,
+            "certifications": certifications.get(record.id, []),
+        }
+        rows.append(row)
     own_member = core.identity.member
     return sorted(rows, key=lambda row: (row["member"] != own_member, row["subject"], -row["not_before"]))

@@ -262,7 +262,7 @@ def _is_from_outsider(
     if credential is None or governance is None:
         return False
     state = version.header.governance
-    owners = set(state.owners if state is not None else ()) - {approval.body.parameters.get(MEMBER)}
+    owners = set(state.owners if state is not None else ()) - {str(approval.body.parameters.get(MEMBER))}
     policies = (bundle.policy for bundle in governance.policies)
     return approval.member not in (version.member, *owners) and not is_listed_approver(
         policies, governance.taxonomy, credential.classes, approval.member
