@@ -228,8 +228,12 @@ def _build_report_error(core: CoalitionCore, version: Version, state: str) -> Re
     else:
         message = f"The stored list {name} differs from its record, so the record may be out of date."
         hint = _advise_refresh(core, version)
-        # Writing the list again would lose the entries that someone added by hand.
-        if not get_producing_run(core, version.body).is_adoption:
+        run = get_producing_run(core, version.body)
+        if run.orchestrator == LIST_IMPORT_ORCHESTRATOR:
+            # An import stores nothing, so another step wrote that copy.
+            hint = "Rerun the step that stored it. If only `--list` maintains the list now, delete the stored copy."
+        elif not run.is_adoption:
+            # Writing the list again would lose the entries that someone added by hand.
             hint += f" To use the stored list instead, run `comity adopt {quote_for_shell(name)}`."
     return RequestRefusedError(STALE_LIST, message, 409, hint)
 
@@ -284,9 +288,11 @@ def _require_no_notes(core: CoalitionCore, home: NodeDirectory, version: Version
     if header is not None and header.notes and version.body.asset in find_opt_out_lists(core):
         message = (
             f"Some IDs in the list {format_local_asset_name(core, version.body.asset)} seem to be followed by a note,"
-            " as in `1021;by phone`, so they would match nobody."
+            " or by another ID, as in `1021;by phone`, so they would match nobody."
         )
-        hint = f"Move the notes out of the column {header.column}. {_advise_refresh(core, version)}"
+        hint = (
+            f"Leave only one ID in each row of the column {header.column}. {_advise_refresh(core, version)}"
+        )
         raise RequestRefusedError(STALE_LIST, message, 409, hint)
 
 

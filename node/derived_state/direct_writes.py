@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from itertools import product
 
 from comity.node.client.export_schemas import DirectWriteRequest, DirectWriteResponse, ReturnedColumns
 from comity.node.client.problems import RequestRefusedError
@@ -57,7 +58,7 @@ def find_exposed_personal_data(core: CoalitionCore, request: DirectWriteRequest)
     if request.is_own_file:
         if any(_iter_versions(core, asset, PRODUCTION)):
             return DirectWriteResponse()
-        replaced = _find_renamed_exports(core, [reported])
+        replaced = _find_renamed_exports(core, [reported], is_own_file=True)
         return DirectWriteResponse(
             renamed=replaced, asset=asset, is_enforced=_is_any_enforced(core, replaced)
         )
@@ -135,19 +136,31 @@ def _describe_stored_table(core: CoalitionCore, asset: str, environment: str) ->
     return find_returned_columns(core, asset) or ReturnedColumns(asset, [])
 
 
-def _find_renamed_exports(core: CoalitionCore, tables: list[ReturnedColumns]) -> dict[str, str]:
-    """Pair each table that has no entry with the closed exports that had the same inputs and similar columns."""
+def _find_renamed_exports(
+    core: CoalitionCore, tables: list[ReturnedColumns], *, is_own_file: bool = False
+) -> dict[str, str]:
+    """Pair each table that has no entry with the closed exports that had similar columns and the same inputs.
+
+    With `is_own_file`, the inputs may differ if the table has a column that the export withholds.
+    """
     earlier = [reported for _, reported in load_all_returned_columns(core).values()]
     # A list among the inputs only orders the steps.
     lists = list_lists_in_use(core)
     renamed: dict[str, str] = {}
-    for table in tables:
-        inputs = set(table.inputs) - lists
-        # Without inputs, the table may just as well be the raw data that the export was derived from.
-        if not inputs or not is_internal_by_default(core, table.asset):
+    for table, old in product(tables, earlier):
+        if not are_similar_columns(old.columns, table.columns) or not has_exact_entry(core, old.asset):
             continue
-        for old in earlier:
-            is_similar = set(old.inputs) - lists == inputs and are_similar_columns(old.columns, table.columns)
-            if is_similar and has_exact_entry(core, old.asset) and get_column_allowlist(core, old.asset):
-                renamed[format_local_asset_name(core, old.asset)] = format_local_asset_name(core, table.asset)
+        allowlist = get_column_allowlist(core, old.asset)
+        if not allowlist or not is_internal_by_default(core, table.asset):
+            continue
+        inputs = set(table.inputs) - lists
+        has_same_inputs = inputs == set(old.inputs) - lists
+        if is_own_file:
+            withheld = set(old.columns).difference(filter_listed_columns(old.columns, allowlist))
+            is_suspect = has_same_inputs or not withheld.isdisjoint(table.columns)
+        else:
+            # Without inputs, the table may just as well be the raw data that the export was derived from.
+            is_suspect = has_same_inputs and bool(inputs)
+        if is_suspect:
+            renamed[format_local_asset_name(core, old.asset)] = format_local_asset_name(core, table.asset)
     return renamed

@@ -33,6 +33,7 @@ from comity.steps.export.source import Source, SourceLocation, find_source_recor
 from comity.steps.export.staging import ExportLocation, StagedLocation
 from comity.steps.lifecycle.errors import (
     ReadRefused,
+    StepError,
     StepRefused,
     translate_node_error,
     translate_store_errors,
@@ -138,9 +139,6 @@ class Export:
             `StepError`: if the export is refused or deferred, or its delivery isn't confirmed.
             `ConfigError`: if an option is invalid.
         """
-        self._show_progress("checking the source and the destination")
-        with _report_file_errors("The destination is not usable"):
-            require_reachable(self._destination)
         try:
             self._run_once(is_second_run=False)
         except ListChangedError as exc:
@@ -150,14 +148,19 @@ class Export:
             self._run_once(is_second_run=True)
 
     def _run_once(self, *, is_second_run: bool) -> None:
-        route, inputs = self._locate(self._source, self._options.source_asset)
-        self.report.source = route.source
-        self.report.source_asset = inputs[0].name if inputs else ""
+        # Other steps use the same lists, so record them even if this export turns out to be impossible.
         imported: list[str] = []
         for entry in self._options.lists:
             self.current_list = entry
             imported.append(self._import_list(entry))
         self.current_list = None
+
+        self._show_progress("checking the source and the destination")
+        with _report_file_errors("The destination is not usable"):
+            require_reachable(self._destination)
+        route, inputs = self._locate(self._source, self._options.source_asset)
+        self.report.source = route.source
+        self.report.source_asset = inputs[0].name if inputs else ""
         expected = Expectations(
             [entry.asset for entry in self._options.lists],
             self._source.is_separator_detected,
@@ -200,7 +203,11 @@ class Export:
     def _import_list(self, entry: ListImport) -> str:
         """Record a list's IDs, unless the node already has them, and return the ID of the record."""
         source = self._create_list_source(entry)
-        _, inputs = self._locate(source, "")
+        try:
+            _, inputs = self._locate(source, "")
+        except StepRefused as exc:
+            self._record_failed_import(entry, exc)
+            raise
         if any(each.name == entry.asset for each in inputs):
             raise ConfigError(
                 f"A governed step already writes {entry.asset} to this location. Remove its --list."
@@ -220,6 +227,16 @@ class Export:
                 output = StagedLocation(Asset(entry.asset), folder, "parquet")
                 self.report.lists.append(self._run_step(source, inputs, output, None, read_ids))
         return self.report.lists[-1].record
+
+    def _record_failed_import(self, entry: ListImport, error: StepRefused) -> None:
+        """Start and fail the step of a list whose source is missing, so that other steps stop trusting its record."""
+
+        def fail(_: Any) -> Any:
+            raise error
+
+        with suppress(StepError), _open_staging_folder() as folder:
+            output = StagedLocation(Asset(entry.asset), folder, "parquet")
+            self._run_step(self._create_list_source(entry), [], output, None, fail)
 
     def _authorize(self, request: StepRequest) -> StepRequest:
         options = self._options

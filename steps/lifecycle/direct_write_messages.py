@@ -110,7 +110,7 @@ def explain_new_file(found: DirectWriteResponse) -> CodedReason:
 def _describe_rename(found: DirectWriteResponse) -> str:
     new = min(found.renamed.values())
     earlier = sorted(old for old in found.renamed if found.renamed[old] == new)
-    text = f"{new} has the same inputs as {format_truncated_list(earlier)}, and mostly the same columns."
+    text = f"{new} has mostly the same columns as {format_truncated_list(earlier)}."
     if len(earlier) == 1:
         return f"{text} {_format_rename_advice(earlier[0], new)}"
     # Their entries may differ, so guessing could drop a filter.

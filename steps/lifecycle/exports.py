@@ -275,7 +275,7 @@ class StepExports:
             `WriteRefused`: if it would, unless the export is in audit mode.
         """
         inputs = sorted({entry.asset for entry in self._request.inputs})
-        if not inputs or not _may_replace_export(response, escape_asset_name(name)):
+        if not _may_replace_export(response, escape_asset_name(name)):
             return
         # Finding the columns may take a pass over the file, so first ask whether the asset is new and has no entry.
         request = DirectWriteRequest(escape_asset_name(name), inputs, [], is_own_file=True)

@@ -372,3 +372,12 @@ def test_renamed_output_is_not_passed_to_its_save_function(project):
     copy_entry(project, refuse(save_as, "renamed"))
     save_as("renamed")
     assert [list(table) for table in saved] == [["ward"], ["ward"]]
+
+
+def test_renamed_output_without_inputs_is_not_written_to_a_new_file(project):
+    write(project, comity.Asset("feed", file=project.folder / "monday.csv"))
+    renamed = comity.Asset("renamed", file=project.folder / "tuesday.csv")
+    copy_entry(project, refuse(write, project, renamed))
+    assert not renamed.file.exists()
+    write(project, renamed)
+    assert list(pd.read_csv(renamed.file)) == ["ward"]

@@ -766,7 +766,7 @@ def test_rename_and_join_are_refused_in_other_settings(shop, setting):
     assert shop.upload("plain") == [2]
 
 
-@pytest.mark.parametrize("entry", ["2;web", "2 # by phone", "2, called", "2 (letter)"])
+@pytest.mark.parametrize("entry", ["2;web", "2 # by phone", "2, called", "2 (letter)", "2;3", "2 3", "2/3"])
 def test_list_with_a_note_after_an_id_stops_its_exports(shop, entry):
     shop.start(listed=("1", entry))
     assert list_codes(shop.write, "feed") == STALE

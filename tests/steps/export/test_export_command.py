@@ -14,7 +14,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from agents import CredentialHolder
-from comity import Asset
+from comity import Asset, StepError
 from comity.node.client.delivery_schemas import EXPORT_ORCHESTRATOR, ExportRoute
 from command_line import run_comity
 from export_shop import CUSTOMERS, VENDOR, build_export_policy, read_sent_rows
@@ -289,6 +289,33 @@ def test_csv_options_can_be_passed_once_for_each_list(shop):
     report = shop.export(*LIST, "--list", "lists/consents=consents.csv", *separators, *units)
 
     assert ([each["rows"] for each in report["lists"]], read_sent_rows()["id"]) == ([1, 2], ["007"])
+
+
+def test_failed_export_leaves_no_outdated_list_for_other_steps(shop):
+    def write_export():
+        shop.record(
+            Asset("exports/vendor", file="step.csv"), pa.table({"id": ["8", "9"], "region": ["a", "b"]})
+        )
+        return Path("step.csv").read_text().split()[1:]
+
+    shop.start(FILTERED)
+    Path("opt_outs.csv").write_text("person\n9\n")
+    shop.export(*LIST)
+
+    # The list is recorded although the source is missing.
+    Path("opt_outs.csv").write_text("person\n8\n9\n")
+    shop.export(*LIST, source="late.csv", status=1)
+    assert write_export() == []
+
+    # A list that is missing is no longer trusted, until it is imported again.
+    Path("opt_outs.csv").rename("moved.csv")
+    shop.export(*LIST, status=1)
+    with pytest.raises(StepError) as caught:
+        write_export()
+    assert caught.value.codes == ["input_without_lineage"]
+    Path("moved.csv").rename("opt_outs.csv")
+    shop.export(*LIST, "--allow-empty")
+    assert write_export() == []
 
 
 def test_list_that_was_imported_must_be_imported_by_every_run(shop):
