@@ -139,3 +139,13 @@ def test_doctor_reports_plaintext_from_audit_mode_until_the_next_write_deletes_i
     assert not find_unencrypted_files(north.home / "data")
     assert not is_reported()
     assert len(list((north.home / "data/.versions").glob("*.comity"))) == 1
+
+
+def test_sealing_by_ones_own_policy_reaches_a_table_that_only_a_coalition_governs(study_harness):
+    study = create_sealed_study(study_harness, build_policy_toml({"*/patients": "open", "*/**": "open"}))
+    own_policy = 'sealed = ["health"]\n' + build_policy_toml({"*/patients": "health"})
+    study_harness.create_coalition("home", [study.north], own_policy)
+    options = study.build_step_options(study.north)
+    run_source_step("patients", build_marked_table(), **options)
+    run_copy_step("patients", "copy", **options)
+    assert not find_unencrypted_files(study.north.home / "data")
