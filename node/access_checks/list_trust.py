@@ -287,8 +287,8 @@ def _require_no_notes(core: CoalitionCore, home: NodeDirectory, version: Version
     header = read_index_header(home, version.body.subjects) if version.body.subjects else None
     if header is not None and header.notes and version.body.asset in find_opt_out_lists(core):
         message = (
-            f"Some IDs in the list {format_local_asset_name(core, version.body.asset)} seem to be followed by a note,"
-            " or by another ID, as in `1021;by phone`, so they would match nobody."
+            f"Some IDs in the list {format_local_asset_name(core, version.body.asset)} come with a note, a separator,"
+            " or another ID, as in `1021;by phone`, so they would match nobody."
         )
         hint = (
             f"Leave only one ID in each row of the column {header.column}. {_advise_refresh(core, version)}"

@@ -173,13 +173,13 @@ class DirectWriteRequest:
     environment: str = ""
     """The environment in which the step runs. Empty for production."""
     dataset: tuple[str, str] | None = None
-    """The namespace and name of the asset's file or table. If set, the node looks only for exports written there."""
+    """The namespace and name of the asset's file or table. The node looks for exports written there."""
     sent_with: list[str] = field(default_factory=list[str])
     """If the asset is an input of a step without outputs, all of that step's inputs."""
     is_uploaded: bool = False
     """Whether that step uploads data, and doesn't only write a local file."""
     is_own_file: bool = False
-    """Whether the asset goes to a file or `save` function of its own. The node then looks only for a renamed export."""
+    """Whether the asset goes to a file or `save` function of its own."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -53,7 +53,8 @@ _SPREADSHEET_TEXT: Final = re.compile(r"""^(?:'(.*?)'?|="(.*)")$""")
 _UUID: Final = re.compile(r"(?:urn:)?(?:uuid:)?[{(]?([0-9a-f]{8}(?:-?[0-9a-f]{4}){4}[0-9a-f]{8})[})]?")
 _NOTE: Final = re.compile(r"[^\s;#|,0-9@]*[0-9@][^\s;#|,]*[\s;#|,]+[-(\s]{0,3}[^\W0-9]")
 """Matches the start of a string that has an ID with a digit or `@`, then a separator, and then a word."""
-_SEVERAL_NUMBERS: Final = re.compile(r"[0-9]+[\s;|,/]+[0-9]")
+_PUNCTUATED_NUMBER: Final = re.compile(r"[#;|,][\s0-9]+$|[0-9]+[\s;|,/]+([0-9]|$)")
+"""Matches the start of a string that has several numbers, or one with a stray separator."""
 _UUID_DIGITS: Final = 32
 NORMALIZED_ENTRY_SUFFIX: Final = bytes(HASH_BYTES - LIST_HASH_BYTES)
 """The suffix that marks an index entry as the hash of a subject's normalized spelling instead of its canonical text."""
@@ -184,7 +185,7 @@ def build_subject_index(subjects: SubjectSet, salt: str, key: bytes, nonce: str 
 def _has_notes(texts: Collection[str]) -> bool:
     # If most IDs have this shape, it is their format.
     others = (normalize_spelling(text) for text in texts if not text.isalnum())
-    noted = sum(1 for text in others if _NOTE.match(text) or _SEVERAL_NUMBERS.match(text))
+    noted = sum(1 for text in others if _NOTE.match(text) or _PUNCTUATED_NUMBER.match(text))
     return 0 < 2 * noted <= len(texts)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from itertools import product
+from pathlib import PurePosixPath
 
 from comity.node.client.export_schemas import DirectWriteRequest, DirectWriteResponse, ReturnedColumns
 from comity.node.client.problems import RequestRefusedError
@@ -20,6 +21,7 @@ from comity.node.derived_state.unclassified_assets import (
     is_any_policy_closed,
     is_internal_by_default,
 )
+from comity.node.store.state_rows import DatasetRow
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.decision_inputs.column_classes import filter_listed_columns
 from comity.protocol.serialization.identifiers import PRODUCTION, AssetId, matches_type
@@ -47,18 +49,19 @@ def find_exposed_personal_data(core: CoalitionCore, request: DirectWriteRequest)
     sources = sorted({resolve_asset_id(core, name) for name in request.inputs} - {asset})
     reported = ReturnedColumns(asset, request.columns, inputs=sources)
 
-    # A table that Comity writes is suspect only if it takes the place of an export.
-    if request.dataset is not None:
-        earlier = core.coalitions.node_state.find_assets_by_dataset(*request.dataset)
-        name = format_local_asset_name(core, asset)
-        replaced = {format_local_asset_name(core, old): name for old in earlier if is_export(core, old)}
-        return DirectWriteResponse(
-            renamed=replaced, asset=asset, is_enforced=_is_any_enforced(core, replaced)
-        )
+    # A table that Comity writes is suspect only if it takes the place of an export, or lies among exports.
     if request.is_own_file:
         if any(_iter_versions(core, asset, PRODUCTION)):
             return DirectWriteResponse()
-        replaced = _find_renamed_exports(core, [reported], is_own_file=True)
+        replaced = _find_renamed_exports(core, [reported], needs_inputs=False)
+        if replaced or request.dataset is None or not _is_among_exports(core, *request.dataset):
+            return DirectWriteResponse(
+                renamed=replaced, asset=asset, is_enforced=_is_any_enforced(core, replaced)
+            )
+    elif request.dataset is not None:
+        earlier = core.coalitions.node_state.find_assets_by_dataset(*request.dataset)
+        name = format_local_asset_name(core, asset)
+        replaced = {format_local_asset_name(core, old): name for old in earlier if is_export(core, old)}
         return DirectWriteResponse(
             renamed=replaced, asset=asset, is_enforced=_is_any_enforced(core, replaced)
         )
@@ -85,6 +88,17 @@ def find_exposed_personal_data(core: CoalitionCore, request: DirectWriteRequest)
     return DirectWriteResponse(
         sorted(columns), names, renamed, asset, export, has_entry, _is_any_enforced(core, renamed)
     )
+
+
+def _is_among_exports(core: CoalitionCore, namespace: str, path: str) -> bool:
+    """Check whether a file's directory has recorded assets, and all of them are exports."""
+    directory = PurePosixPath(path).parent
+    neighbors = {
+        row.asset
+        for row in core.coalitions.node_state.find_all(DatasetRow, PRODUCTION)
+        if row.namespace == namespace and PurePosixPath(row.name).parent == directory
+    }
+    return bool(neighbors) and all(is_export(core, asset) for asset in neighbors)
 
 
 def _is_any_enforced(core: CoalitionCore, names: Iterable[str]) -> bool:
@@ -137,11 +151,11 @@ def _describe_stored_table(core: CoalitionCore, asset: str, environment: str) ->
 
 
 def _find_renamed_exports(
-    core: CoalitionCore, tables: list[ReturnedColumns], *, is_own_file: bool = False
+    core: CoalitionCore, tables: list[ReturnedColumns], *, needs_inputs: bool = True
 ) -> dict[str, str]:
     """Pair each table that has no entry with the closed exports that had similar columns and the same inputs.
 
-    With `is_own_file`, the inputs may differ if the table has a column that the export withholds.
+    With `needs_inputs`, a table without inputs is left out, because it may be the raw data behind the export.
     """
     earlier = [reported for _, reported in load_all_returned_columns(core).values()]
     # A list among the inputs only orders the steps.
@@ -150,17 +164,9 @@ def _find_renamed_exports(
     for table, old in product(tables, earlier):
         if not are_similar_columns(old.columns, table.columns) or not has_exact_entry(core, old.asset):
             continue
-        allowlist = get_column_allowlist(core, old.asset)
-        if not allowlist or not is_internal_by_default(core, table.asset):
-            continue
         inputs = set(table.inputs) - lists
-        has_same_inputs = inputs == set(old.inputs) - lists
-        if is_own_file:
-            withheld = set(old.columns).difference(filter_listed_columns(old.columns, allowlist))
-            is_suspect = has_same_inputs or not withheld.isdisjoint(table.columns)
-        else:
-            # Without inputs, the table may just as well be the raw data that the export was derived from.
-            is_suspect = has_same_inputs and bool(inputs)
-        if is_suspect:
+        if inputs != set(old.inputs) - lists or (needs_inputs and not inputs):
+            continue
+        if get_column_allowlist(core, old.asset) and is_internal_by_default(core, table.asset):
             renamed[format_local_asset_name(core, old.asset)] = format_local_asset_name(core, table.asset)
     return renamed

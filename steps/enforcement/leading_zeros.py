@@ -78,6 +78,17 @@ def flag_listed_without_prefix(ids: Any, is_listed: Callable[[list[bytes]], Any]
     return found
 
 
+def require_more_than_numbers(ids: Any, obligation: ColumnObligation) -> None:
+    """Refuse a column of plain numbers. Call this for a list that has entries, but no such number."""
+    present = ids.filter(pc.not_equal(ids, ""))
+    if pc.all(pc.ascii_is_decimal(present)).as_py():
+        raise build_invalid_column_error(
+            obligation,
+            f"its IDs are plain numbers, but none of those in the list {obligation.value} is, so nobody would be"
+            " removed. Use the same format in the list and in the table.",
+        )
+
+
 def build_prefix_error(obligation: ColumnObligation) -> UnwritableError:
     return build_invalid_column_error(
         obligation,

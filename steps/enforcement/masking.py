@@ -50,6 +50,7 @@ from comity.steps.enforcement.leading_zeros import (
     choose_mismatch_response,
     flag_listed_with_other_zeros,
     flag_listed_without_prefix,
+    require_more_than_numbers,
 )
 from comity.steps.enforcement.obligations import (
     MIN_GROUP_ROWS,
@@ -613,6 +614,8 @@ def build_row_filter(
             mismatched |= ~listed & flag_listed_without_prefix(ids, is_listed)
             if mismatched.any() and on_mismatch != "remove_rows":
                 raise build_prefix_error(obligation)
+        elif value_list.hashes and not keeps_listed and on_mismatch != "remove_rows":
+            require_more_than_numbers(ids, obligation)
         is_allowed = listed if keeps_listed else ~(listed | mismatched)
         return pc.or_(already_met, pc.and_(pc.not_equal(ids, ""), pa.array(is_allowed)))
 

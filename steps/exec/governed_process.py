@@ -67,7 +67,11 @@ from comity.steps.node_access.node_location import create_node_client, find_conf
 from comity.steps.node_access.preview_selection import detect_preview
 from comity.steps.node_access.retrying_client import RetryingClient
 from comity.steps.storage.dataset_names import build_file_dataset_name
-from comity.steps.storage.disk.asset_folder import AssetFolder, read_file, read_version_into_memory
+from comity.steps.storage.disk.asset_folder import (
+    AssetFolder,
+    read_file,
+    read_version_into_memory,
+)
 from comity.steps.storage.files.named_file import NamedFileStore, require_unrestricted_permit
 from comity.steps.storage.files.storage import FormattedFile
 from comity.steps.storage.files.store import Files
@@ -264,11 +268,13 @@ class _ProcessRunner:
         permitted = self._get_permitted_outputs(lifecycle)
         lifecycle.sealable_assets.update(output.asset for output in permitted.values())
         first_output_path = plan.resolve_path(next(iter(plan.outputs.values())).file)
+        is_export = any(output.export is not None for output in permitted.values())
         with contextlib.ExitStack() as folders:
 
             @cache
             def get_work_folder(is_sealed: bool, /) -> Path:  # noqa: FBT001
-                return folders.enter_context(open_work_folder(None if is_sealed else first_output_path))
+                neighbor = None if is_sealed else first_output_path
+                return folders.enter_context(open_work_folder(neighbor, is_export=is_export))
 
             variables = self._copy_inputs(get_work_folder, lifecycle, report)
             work_paths = {
@@ -480,11 +486,15 @@ class _CommandOutput:
 
         Raises the same errors as `StepLifecycle.check_column_copies`.
         """
-        if self.has_leftovers or self.planned.format == "file":
+        if self.has_leftovers:
+            return
+        dataset = build_file_dataset_name(self.store.file)
+        if self.planned.format == "file":
+            lifecycle.exports.check_new_file(lifecycle.response, self.planned.asset, dataset, lambda: None)
             return
         written = self.planned.to_written_file(self.work_path)
         describe_table = partial(self.store.resolve_written_tables, written)
-        lifecycle.exports.check_new_file(lifecycle.response, self.planned.asset, describe_table)
+        lifecycle.exports.check_new_file(lifecycle.response, self.planned.asset, dataset, describe_table)
         if lifecycle.response.in_audit_mode:
             report_audit_mode_output(
                 lifecycle.client, lifecycle.request, lifecycle.response, self.planned.asset, describe_table

@@ -15,6 +15,7 @@ from __future__ import annotations
 import contextlib
 import secrets
 import shutil
+import tempfile
 from collections.abc import Generator
 from pathlib import Path
 from typing import Final
@@ -50,13 +51,17 @@ def prepare_file(
     return path
 
 
-def open_work_folder(output_file: Path | None) -> contextlib.AbstractContextManager[Path]:
+def open_work_folder(output_file: Path | None, *, is_export: bool) -> contextlib.AbstractContextManager[Path]:
     """Provide a temporary work directory on the same disk as `output_file`, or in memory if that is `None`.
+
+    It has unrestricted data, so it is under `TMPDIR` for an export, whose directory may be sent as a whole.
 
     Raises:
         `FileError`: if the directory can't be created.
         `ConfigError`: if no in-memory directory is available.
     """
+    if output_file is not None and is_export:
+        return open_private_folder(Path(tempfile.gettempdir()), f"comity-{_WORK_PREFIX}")
     root = output_file.parent / STAGING_FOLDER if output_file is not None else prepare_memory_folder()
     return open_private_folder(root, _WORK_PREFIX)
 

@@ -98,7 +98,14 @@ def explain_replaced_export(location: str, found: DirectWriteResponse) -> CodedR
 
 
 def explain_new_file(found: DirectWriteResponse) -> CodedReason:
-    new = min(found.renamed.values())
+    new = AssetName.from_id(found.asset).unescaped_path
+    if new not in found.renamed.values():
+        message = (
+            f"{new} has personal data, and would be written to a directory that contains only exports. The step was"
+            f" stopped, because {new} has no policy entry of its own, so no allowlist protects that data."
+            f" {_format_entry_advice(new, found)}"
+        )
+        return CodedReason("export_unplaced", {"asset": found.asset}, message=message)
     message = (
         f"{new} would be written to a location that its step chose. The step was stopped, because {new} has no policy"
         f" entry of its own, so no allowlist protects its data. {_describe_rename(found)} Only if the data stays in"

@@ -268,8 +268,10 @@ class StepExports:
 
             self._refuse(response, [explain_replaced_export(dataset.name, found)])
 
-    def check_new_file(self, response: StepResponse, name: str, value: Callable[[], object]) -> None:
-        """Stop a step before it writes a renamed export to a new file, with no entry to restrict it.
+    def check_new_file(
+        self, response: StepResponse, name: str, dataset: DatasetLocation | None, value: Callable[[], object]
+    ) -> None:
+        """Stop a step before it writes a new file that has no entry, and resembles an export or lies among exports.
 
         Raises:
             `WriteRefused`: if it would, unless the export is in audit mode.
@@ -281,8 +283,11 @@ class StepExports:
         request = DirectWriteRequest(escape_asset_name(name), inputs, [], is_own_file=True)
         if not self._look_up(response, request).asset:
             return
-        found = self._look_up(response, replace(request, columns=_try_column_names(value)))
-        if found.renamed:
+        columns = _try_column_names(value)
+        location = (dataset.namespace, dataset.name) if dataset else None
+        request = replace(request, columns=columns, only_columns=bool(columns), dataset=location)
+        found = self._look_up(response, request)
+        if found.renamed or found.columns or found.inputs:
             from comity.steps.lifecycle.direct_write_messages import explain_new_file
 
             self._refuse(response, [explain_new_file(found)])

@@ -363,7 +363,9 @@ class Step:
 
         self._lifecycle.exports.check_written_result(self._lifecycle.response, location.name, lambda: table)
         if location.asset.file or location.asset.save:
-            self._lifecycle.exports.check_new_file(self._lifecycle.response, location.name, describe_table)
+            self._lifecycle.exports.check_new_file(
+                self._lifecycle.response, location.name, location.find_dataset(), describe_table
+            )
         with _translate_errors(WriteRefused, f"{asset} was not written", self._lifecycle):
             location.discard_output()
             location.write(self._lifecycle, location.validate_output_value(table))

@@ -381,3 +381,32 @@ def test_renamed_output_without_inputs_is_not_written_to_a_new_file(project):
     assert not renamed.file.exists()
     write(project, renamed)
     assert list(pd.read_csv(renamed.file)) == ["ward"]
+
+
+def test_new_file_with_personal_data_is_not_written_among_exports(project):
+    outbox = project.folder / "outbox"
+    write(project, comity.Asset("feed", file=outbox / "monday.csv"))
+    reshaped = PEOPLE[["email"]].assign(club="a", fee=5)
+    write(project, comity.Asset("elsewhere", file=project.folder / "elsewhere.csv"), reshaped)
+    renamed = comity.Asset("renamed", file=outbox / "tuesday.csv")
+    message = refuse(write, project, renamed, reshaped)
+    assert not renamed.file.exists()
+    write(project, comity.Asset("manifest", file=outbox / "manifest.csv"), pd.DataFrame({"rows": [60]}))
+    project.add_entry(re.search(r"\[\[assets\]\]\n.*\n.*\n", message)[0] + 'keep = ["club"]\n')
+    write(project, renamed, reshaped)
+    assert list(pd.read_csv(renamed.file)) == ["club"]
+
+
+@pytest.mark.slow
+def test_command_has_no_unrestricted_files_in_the_directory_of_its_export(project):
+    source = project.folder / "raw.csv"
+    PEOPLE.to_csv(source, index=False)
+    outbox = project.folder / "outbox"
+    outbox.mkdir()
+    intent = project.folder / "intent.toml"
+    intent.write_text(
+        'step = "send"\npurpose = "study"\n[outputs.out]\nasset = "feed"\nfile = "outbox/feed.csv"\nformat = "csv"\n'
+    )
+    command = f'cp {source} "$COMITY_OUTPUT_OUT" && ! grep -r zorb {outbox}'
+    run_comity("exec", "--home", project.node.home, "--intent", intent, "--", "sh", "-c", command)
+    assert list(pd.read_csv(outbox / "feed.csv")) == ["ward"]

@@ -766,7 +766,9 @@ def test_rename_and_join_are_refused_in_other_settings(shop, setting):
     assert shop.upload("plain") == [2]
 
 
-@pytest.mark.parametrize("entry", ["2;web", "2 # by phone", "2, called", "2 (letter)", "2;3", "2 3", "2/3"])
+@pytest.mark.parametrize(
+    "entry", ["2;web", "2 # by phone", "2, called", "2 (letter)", "2;3", "2 3", "2/3", "2;", "#2"]
+)
 def test_list_with_a_note_after_an_id_stops_its_exports(shop, entry):
     shop.start(listed=("1", entry))
     assert list_codes(shop.write, "feed") == STALE
@@ -796,3 +798,10 @@ def test_directory_of_a_filtered_file_has_nobody_who_opted_out(shop, tmp_path):
     assert export()
     shop.write_list("bob", "zorb")
     assert not export()
+
+
+def test_list_whose_ids_have_a_prefix_is_refused(shop):
+    shop.start(listed=("M-1",))
+    assert list_codes(shop.write, "feed") == ["obligation_column_invalid"]
+    shop.write_list("1")
+    assert shop.write("feed") == [2, 3, 4]
