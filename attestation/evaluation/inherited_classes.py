@@ -151,20 +151,9 @@ def propagate_column_classes(
     unreleased = [source for source in sources if not released.issuperset(source.state.owners)]
     input_labels = collect_input_column_classes(governance, unreleased, dependency_records, output_patterns)
     _merge_labels_into(input_labels, output_patterns)
-    source_keys = defaultdict[bytes, set[bytes]](set)
-    noted_labels: ColumnsByLabel = defaultdict(set)
-    for note in group.column_notes:
-        source_keys[compute_column_key(note.name)].update(
-            *(_get_inheritance_keys(governance, column) for column in note.sources)
-        )
-        for name in set(note.classes) - {PLAIN}:
-            noted_labels[name, group.asset].add(compute_column_key(note.name))
     if group.columns:
-        return InheritedClasses(
-            columns=_compute_declared_column_labels(
-                governance, group, input_labels, source_keys, noted_labels
-            )
-        )
+        return InheritedClasses(columns=compute_declared_column_labels(governance, group, input_labels))
+    source_keys, noted_labels = _read_column_notes(governance, group)
     labels = _group_labels_by_key(input_labels)
     for key, origin_keys in source_keys.items():
         for label in _collect_labels_for_keys(labels, (ALL_COLUMNS_KEY, *origin_keys)):
@@ -213,12 +202,23 @@ def _get_inheritance_keys(governance: Governance, name: str) -> frozenset[bytes]
     )
 
 
-def _compute_declared_column_labels(
-    governance: Governance,
-    group: PartitionGroup,
-    input_labels: ColumnsByLabel,
-    source_keys: Mapping[bytes, set[bytes]],
-    noted_labels: ColumnsByLabel,
+def _read_column_notes(
+    governance: Governance, group: PartitionGroup
+) -> tuple[Mapping[bytes, set[bytes]], ColumnsByLabel]:
+    """Return the input columns that each column is declared to be derived from, and the classes that it is given."""
+    source_keys = defaultdict[bytes, set[bytes]](set)
+    noted_labels: ColumnsByLabel = defaultdict(set)
+    for note in group.column_notes:
+        source_keys[compute_column_key(note.name)].update(
+            *(_get_inheritance_keys(governance, column) for column in note.sources)
+        )
+        for name in set(note.classes) - {PLAIN}:
+            noted_labels[name, group.asset].add(compute_column_key(note.name))
+    return source_keys, noted_labels
+
+
+def compute_declared_column_labels(
+    governance: Governance, group: PartitionGroup, input_labels: ColumnsByLabel
 ) -> dict[str, tuple[Label, ...]]:
     """Return the classes of each column that an output declares, as (class, asset where it was assigned) pairs.
 
@@ -234,6 +234,7 @@ def _compute_declared_column_labels(
     - From version 5 on, a column can be exempt from the name patterns in the output's `column_classes` settings. All of
       those settings must declare the column `plain` (unclassified).
     """
+    source_keys, noted_labels = _read_column_notes(governance, group)
     own_listing = get_listed_column_classes(governance, group.asset)
     if not (input_labels or noted_labels or own_listing):
         return {}

@@ -228,9 +228,13 @@ class InheritanceChange:
 
     asset: str
     is_unsealed: bool
-    """Whether the table would no longer be sealed."""
+    """Whether the table would no longer be sealed. Another member's other coalitions may still seal its table."""
     replaced_classes: list[str]
     """The data classes that the table inherits now, if the draft gives it its first policy entry."""
+    lost_classes: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
+    """The column classes that the table would lose, each with the columns that have it now."""
+    is_written: bool = True
+    """False if a step has requested to write the table, but the table has no version yet."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -497,6 +497,8 @@ class StepResponse:
     """Whether the permit depends on code authorship or reviews. If so, the source files must not change."""
     sealed: list[str] = field(default_factory=list[str])
     """The fully qualified IDs of the permitted outputs that must be sealed."""
+    sealed_by: list[str] = field(default_factory=list[str])
+    """The names of the coalitions that require any of those outputs to be sealed."""
     sealed_inputs: list[str] = field(default_factory=list[str])
     """The fully qualified IDs of a permitted step's inputs that are known to be sealed."""
     salted: list[str] = field(default_factory=list[str])

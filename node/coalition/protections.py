@@ -56,7 +56,7 @@ from comity.protocol.serialization.name_escaping import AssetName, escape_column
 DROPPED: Final = "dropped"
 """The column class that is assigned to the columns in an entry's `drop` setting."""
 GOVERN_PHRASE: Final = "govern it"
-SEAL_PHRASE: Final = "seal (encrypt) it"
+SEAL_PHRASE: Final = "seal (encrypt) it under this policy"
 _WILDCARD_PLACEHOLDER: Final = "any-other"
 """The text that replaces a `*` when an example asset ID is built from a pattern."""
 _WITHHOLD_PREFIX: Final = "withhold "

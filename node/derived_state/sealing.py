@@ -79,20 +79,23 @@ def iter_version_inputs(core: CoalitionCore, version: VersionRecord) -> Iterator
         yield from iter_permitted_inputs(core, intent, groups, among=())
 
 
-def _reaches_sealed_data(versions: Iterable[HeldVersion], *, trusts_records: bool = True) -> bool:
+def _reaches_sealed_data(versions: Iterable[HeldVersion], *, assumed: CoalitionCore | None = None) -> bool:
     """Check whether any of the versions has a sealed class, or inherits sealing from a version that has one.
 
     Only one version of each asset is followed upstream. That suffices for versions that were written since their
     source was sealed, because each of them has a `seal` of its own.
 
     Args:
-        trusts_records: Whether a version's recorded classes and `seal` count. Otherwise, only the policies do.
+        assumed: For a prediction, a coalition with the policies to assume. Recorded classes and seals are then ignored.
     """
+    trusts_records = assumed is None
     pending = list(versions)
     followed = set[tuple[bytes, str]]()
     while pending:
         core, version = pending.pop()
         asset = version.body.asset
+        if assumed is not None and assumed.coalition == core.coalition:
+            core = assumed
         if should_seal_asset(core, asset, version.header.governance if trusts_records else None):
             return True
         if not _inherits_sealing(core, asset):
@@ -102,6 +105,9 @@ def _reaches_sealed_data(versions: Iterable[HeldVersion], *, trusts_records: boo
         if (core.coalition, asset) not in followed:
             followed.add((core.coalition, asset))
             pending += iter_version_inputs(core, version)
+            if not trusts_records:
+                # The next version will have a `seal` if any of its coalitions requires one.
+                pending += list_records_across_coalitions(core, version)
     return False
 
 
@@ -129,12 +135,18 @@ def is_asset_sealed(core: CoalitionCore, asset: str) -> bool:
     )
 
 
-def will_be_sealed(core: CoalitionCore, asset: str, inputs: Iterable[HeldVersion]) -> bool:
-    """Predict whether an asset will be sealed once it and its sources are written again from the same inputs."""
-    if not _has_sealed_classes(core):
+def will_be_sealed(
+    core: CoalitionCore, asset: str, inputs: Iterable[HeldVersion], assumed: CoalitionCore
+) -> bool:
+    """Predict whether a coalition will seal an asset once it and its sources are written again from the same inputs.
+
+    The prediction uses the policies of `assumed` for that coalition, which may be a different one than `core`.
+    """
+    if not _has_sealed_classes(assumed):
         return False
+    core = assumed if assumed.coalition == core.coalition else core
     return should_seal_asset(core, asset, None) or (
-        _inherits_sealing(core, asset) and _reaches_sealed_data(inputs, trusts_records=False)
+        _inherits_sealing(core, asset) and _reaches_sealed_data(inputs, assumed=assumed)
     )
 
 

@@ -367,7 +367,8 @@ def _publish_consent_waiver(stage: DemoState, organization: Organization) -> str
     asset = f"{stage.cast.institute.member}/survival"
     response = stage.run_comity(
         organization,
-        *("transition", "publish", "--asset", asset, "--purpose", PURPOSE, "--home", organization.home),
+        *("transition", "publish", "--asset", asset, "--purpose", PURPOSE, "--accept-loss"),
+        *("--home", organization.home),
     )
     record: str = response["record"]
     return record

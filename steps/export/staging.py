@@ -97,10 +97,13 @@ class ExportLocation(StagedLocation):
     def require_writable(self, lifecycle: StepLifecycle) -> None:
         super().require_writable(lifecycle)
         if lifecycle.should_seal(self.name):
+            coalitions = ", ".join(lifecycle.response.sealed_by)
             raise self._refuse(
                 lifecycle,
-                "its policy requires it to be sealed, and the file is sent unencrypted. To send data from a sealed"
-                " source, give the export a policy entry without a wildcard, and with a data class that is not sealed",
+                "it must be sealed, and the file is sent unencrypted. To send data from a sealed source, give the"
+                " export an entry without a wildcard, and with a data class that is not sealed, in the policy of each"
+                f" coalition that seals it{f' ({coalitions})' if coalitions else ''}. Publish each policy with"
+                " `comity policy publish --coalition NAME`. Any other members must sign the change",
             )
         if lifecycle.response.salted:
             raise self._refuse(

@@ -85,12 +85,14 @@ def test_proposer_and_signer_are_told_about_each_table_that_would_be_unsealed(st
     site = study_harness.write_policy_files("study", build_sealed_policy(summary="open"))
     publish = ("policy", "publish", "--coalition", "study")
     refusal = study.institute.run_for_output(*publish, "--policy", site / "policy.toml", "--yes", status=2)
-    expected = {f"{INSTITUTE}/{name}" for name in ("summary", "chart", "unwritten")}
+    expected = {f"{INSTITUTE}/{name}" for name in ("summary", "chart")}
     assert set(re.findall(r"(\S+) will lose a protection: Comity will no longer seal", refusal)) == expected
 
-    study.institute.comity(*publish, site / "policy.toml", "--out", site / "next.toml")
+    study.institute.comity(*publish, site / "policy.toml", "--out", site / "next.toml", "--accept-loss")
     assert (
-        list_unsealed_tables(study.north.comity("coalition", "sign", site / "next.toml")["consequences"])
+        list_unsealed_tables(
+            study.north.comity("coalition", "sign", site / "next.toml", "--accept-loss")["consequences"]
+        )
         == expected
     )
 

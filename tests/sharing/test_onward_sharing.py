@@ -178,7 +178,7 @@ def test_forward_stops_waiting_when_it_is_withdrawn_or_needs_no_consent(study_ha
 def test_waiver_removes_forwarding_restriction(study_harness, is_waived):
     study, south = start(study_harness)
     study.release()
-    study.north.comity("waive", "--asset", f"{INSTITUTE}/{is_waived}")
+    study.north.comity("waive", "--accept-loss", "--asset", f"{INSTITUTE}/{is_waived}")
     wait_until_truthy(lambda: study.institute.comity("transition", "list"))
     forward(study)
     assert try_read(study, south) == ""

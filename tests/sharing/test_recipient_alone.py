@@ -40,13 +40,13 @@ ticket {SIGNER} --job spending --asset '**' --out own.bin --force
 
 transition publish --type trust --min-tier 0 --asset '*/**'
 transition publish --type cross --to {{own_coalition}} --asset '*/**'
-waive --asset '*/**'
+waive --asset '*/**' --accept-loss
 owner-policy publish --consent '*=standing:9' --rules open.cedar --yes
 reference publish --from-intent {{intent}}
 policy publish --policy open.toml --accept-loss --coalition lab.example
 
-policy publish open.toml --taxonomy open-taxonomy.toml --out next.toml --force
-coalition sign next.toml --yes
+policy publish open.toml --taxonomy open-taxonomy.toml --out next.toml --force --accept-loss
+coalition sign next.toml --accept-loss
 coalition propose next.toml
 coalition join next.toml
 coalition merge next.toml --out merged.toml

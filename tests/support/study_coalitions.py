@@ -268,9 +268,18 @@ class StudyHarness:
         """Publish a new policy for a coalition, and have all `members` sign and adopt it."""
         site = self.write_policy_files(coalition, text, rules)
         file = site / "next.toml"
-        members[0].comity("policy", "publish", site / "policy.toml", "--out", file, "--coalition", coalition)
+        members[0].comity(
+            "policy",
+            "publish",
+            site / "policy.toml",
+            "--out",
+            file,
+            "--coalition",
+            coalition,
+            "--accept-loss",
+        )
         for member in members[1:]:
-            member.comity("coalition", "sign", file)
+            member.comity("coalition", "sign", file, "--accept-loss")
         for member in members:
             member.comity("coalition", "join", file)
 

@@ -205,6 +205,13 @@ def sign(
             " has never left this machine.",
         ),
     ] = False,
+    accept_loss: Annotated[
+        bool,
+        declare_flag(
+            "--accept-loss",
+            "Skip the confirmation prompt, even if a table would lose sealing or a column class.",
+        ),
+    ] = False,
 ) -> None:
     """Sign the configuration version (epoch) in a coalition file, and add a certificate for this node.
 
@@ -232,7 +239,7 @@ def sign(
         undo_unsent_signature(at, file, yes=yes)
     else:
         require_unused_path(out, file, force=force)
-        sign_file_or_proposal(at, file, days, out, expect_key, yes=yes)
+        sign_file_or_proposal(at, file, days, out, expect_key, yes=yes, accept_loss=accept_loss)
 
 
 @register_command(

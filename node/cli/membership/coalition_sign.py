@@ -27,6 +27,7 @@ from comity.node.cli.membership.coalition_proposals import (
 )
 from comity.node.cli.membership.draft_consequences import describe_draft_consequences
 from comity.node.cli.membership.invitation_steps import format_key_line, parse_expected_key
+from comity.node.cli.membership.protection_losses import require_accepted_losses
 from comity.node.cli.terminal.errors import prefix_errors_with_path, require_confirmation
 from comity.node.cli.terminal.invocation import get_running_command
 from comity.node.cli.terminal.options import SigningOptions
@@ -59,7 +60,14 @@ POLL_INTERVAL_S: Final = 0.1
 
 
 def sign_file_or_proposal(
-    at: SigningOptions, target: Path, days: int, out: Path | None, expect_key: str, *, yes: bool
+    at: SigningOptions,
+    target: Path,
+    days: int,
+    out: Path | None,
+    expect_key: str,
+    *,
+    yes: bool,
+    accept_loss: bool,
 ) -> None:
     """Sign a coalition file or an open proposal for a new epoch.
 
@@ -70,7 +78,7 @@ def sign_file_or_proposal(
     if expect_key and not invitee:
         raise ConfigError("--expect-key requires the invitee's domain as the argument instead of a file.")
     if not invitee or (yes and not expect_key):
-        sign_file(at, file, days, out, yes=yes)
+        sign_file(at, file, days, out, yes=yes, accept_loss=accept_loss)
         return
     expected = parse_expected_key(at, expect_key)
     keys = _get_member_keys(read_coalition_file(file), invitee)
@@ -160,6 +168,7 @@ def sign_file(
     out: Path | None,
     *,
     yes: bool,
+    accept_loss: bool = False,
     question: str = "Sign this draft?",
 ) -> None:
     signing = at.load_signing_context()
@@ -177,7 +186,8 @@ def sign_file(
     effects = describe_draft_consequences(signing, original)
     if not at.as_json:
         _print_draft_for_review(Console(), original, changes, signing, effects)
-    if original.draft is not None and not yes and at.is_interactive:
+    require_accepted_losses(at, signing, original, yes=yes, accept_loss=accept_loss)
+    if original.draft is not None and not (yes or accept_loss) and at.is_interactive:
         require_confirmation(question, flush_input=True)
     identity = signing.load_organization_identity(at.organization_key, original.coalition)
     with prefix_errors_with_path(file):

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Final
 
 import msgspec
 
+from comity.node.cli.terminal.options import SigningOptions
 from comity.node.client import NodeError
 from comity.node.client.governance_schemas import DecisionTrialRequest, DraftPolicies, InheritanceChange
 from comity.node.client.list_filters import LIMIT_MAX, ListFilter
+from comity.node.client.problems import format_truncated_list
 from comity.node.coalition.coalition_file import CoalitionFile
 from comity.node.coalition.epoch_view import get_epoch_policies
 from comity.node.coalition.governance_files import NamedPolicy, encode_draft_policies
@@ -24,7 +26,7 @@ from comity.protocol.serialization.name_escaping import unescape_asset_names, un
 
 _UNCHECKED: Final = (
     "Your node did not respond, so derived tables were not checked. A table that gets its own policy entry stops"
-    " inheriting sealing and its inputs' data classes."
+    " inheriting sealing and its inputs' data classes, and the columns that the entry lists stop inheriting classes."
 )
 
 
@@ -43,16 +45,64 @@ def fetch_inheritance_changes(
         return None
 
 
+def list_table_losses(change: InheritanceChange, reported: Collection[str] = ()) -> list[str]:
+    """Return a phrase for the sealing and each column class that a table loses, unless it is already `reported`."""
+    phrases = [SEAL_PHRASE] if change.is_unsealed and SEAL_PHRASE not in reported else []
+    for name, columns in sorted(change.lost_classes.items()):
+        if (
+            phrase := f"classify {format_truncated_list(list(map(unescape_column_name, columns)))}"
+        ) not in reported:
+            phrases.append(f"{phrase} as {name}")
+    return phrases
+
+
+def describe_loss(subject: str, phrases: Iterable[str], *, is_written: bool = True) -> str:
+    return (
+        f"{unescape_asset_names(subject)}{'' if is_written else ' (not written yet)'} will lose a protection:"
+        f" Comity will no longer {', and will no longer '.join(dict.fromkeys(phrases))}"
+    )
+
+
+def require_accepted_losses(
+    at: SigningOptions, signing: SigningContext, file: CoalitionFile, *, yes: bool, accept_loss: bool
+) -> list[str]:
+    """Return a message for each known table that would lose sealing or a column class.
+
+    Raises:
+        `ConfigError`: if there are any, unless the user has accepted them or the caller can prompt for confirmation.
+    """
+    before, after = _read_policies(signing, file)
+    changes = _fetch_changes(signing, after) if before != after else None
+    losses = [
+        f"{describe_loss(change.asset, phrases, is_written=change.is_written)}."
+        for change in changes or ()
+        if (phrases := list_table_losses(change))
+    ]
+    if losses and not accept_loss and (yes or not at.is_interactive):
+        raise ConfigError(f"Nothing was signed. {' '.join(losses)} If you intend this, add --accept-loss.")
+    return losses
+
+
+def _read_policies(
+    signing: SigningContext, file: CoalitionFile
+) -> tuple[Mapping[str, Policy], Mapping[str, Policy]]:
+    """Return the policies before and after a draft, or no policies if this organization isn't a member yet."""
+    if file.draft is None or not file.epochs or signing.read_config().member not in file.current_members:
+        return {}, {}
+    return get_epoch_policies(file, file.epochs[-1]), get_epoch_policies(file, file.draft)
+
+
+def _fetch_changes(signing: SigningContext, after: Mapping[str, Policy]) -> list[InheritanceChange] | None:
+    policies = [NamedPolicy(name, policy) for name, policy in after.items()]
+    return fetch_inheritance_changes(signing, encode_draft_policies(policies, None))
+
+
 def describe_protection_losses(signing: SigningContext, file: CoalitionFile) -> list[str]:
     """Return one message for each table or pattern that would lose a protection under the file's draft."""
-    if file.draft is None or signing.read_config().member not in file.current_members:
-        return []
-    before = get_epoch_policies(file, file.epochs[-1])
-    after = get_epoch_policies(file, file.draft)
+    before, after = _read_policies(signing, file)
     if before == after:
         return []
-    policies = [NamedPolicy(name, policy) for name, policy in after.items()]
-    changes = fetch_inheritance_changes(signing, encode_draft_policies(policies, None))
+    changes = _fetch_changes(signing, after)
     assets = _fetch_recent_assets(signing)
 
     lost = defaultdict[str, list[str]](list)
@@ -62,11 +112,12 @@ def describe_protection_losses(signing: SigningContext, file: CoalitionFile) -> 
             for subject, phrases in _iter_entry_losses(old, new, assets, file.current_members):
                 lost[subject] += phrases
     for change in changes or ():
+        lost[change.asset] += list_table_losses(change, lost[change.asset])
         lost[change.asset] += _iter_inheritance_losses(before, after, change)
 
+    unwritten = {change.asset for change in changes or () if not change.is_written}
     lines = [
-        f"{unescape_asset_names(subject)} will lose a protection: Comity will no longer"
-        f" {', and will no longer '.join(dict.fromkeys(phrases))}."
+        f"{describe_loss(subject, phrases, is_written=subject not in unwritten)}."
         for subject, phrases in sorted(lost.items())
         if phrases
     ]
@@ -97,8 +148,6 @@ def _iter_inheritance_losses(
     before: Mapping[str, Policy], after: Mapping[str, Policy], change: InheritanceChange
 ) -> Iterator[str]:
     """Compare a table's new entry with an imaginary earlier entry for each data class that the table inherited."""
-    if change.is_unsealed:
-        yield SEAL_PHRASE
     for name in sorted(before.keys() & after.keys()):
         if (entry := after[name].find_entry(change.asset)) is None:
             continue

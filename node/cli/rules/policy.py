@@ -31,7 +31,7 @@ from comity.node.cli.rules.rule_proposals import (
     read_project,
 )
 from comity.node.cli.terminal.commands import create_command_group, register_command
-from comity.node.cli.terminal.errors import NEGATIVE
+from comity.node.cli.terminal.errors import NEGATIVE, require_confirmation
 from comity.node.cli.terminal.formatting import format_count
 from comity.node.cli.terminal.options import (
     ClosedOption,
@@ -623,7 +623,16 @@ def publish(
             "Pass policy files either with --policy (to publish them) or as arguments (to write a draft),"
             " but not both."
         )
-    _write_draft(at, files, taxonomy_file, card, out or Path("next.toml"), force=force)
+    _write_draft(
+        at,
+        files,
+        taxonomy_file,
+        card,
+        out or Path("next.toml"),
+        force=force,
+        yes=yes,
+        accept_loss=accept_loss,
+    )
 
 
 @register_command(app, "review", "comity policy review", "comity policy review --check")
@@ -683,8 +692,11 @@ def _write_draft(
     out: Path,
     *,
     force: bool,
+    yes: bool,
+    accept_loss: bool,
 ) -> None:
     from comity.node.cli.membership.draft_consequences import describe_newly_shared_assets
+    from comity.node.cli.membership.protection_losses import require_accepted_losses
     from comity.node.cli.rules.policy_known_columns import find_column_typos
     from comity.node.coalition.cards import read_card
     from comity.node.coalition.coalition_file import write_coalition_file
@@ -720,6 +732,10 @@ def _write_draft(
     if not changes:
         reason = f"these policies are already active in epoch {number - 1}"
         raise ConfigError(f"No draft was written, because {reason}.")
+    losses = require_accepted_losses(at, signing, file, yes=yes, accept_loss=accept_loss)
+    if losses and not accept_loss:
+        Console().print(*losses)
+        require_confirmation("Sign the draft anyway?")
     assets = fetch_known_assets(at)
     warnings = [
         *check_policy_names(
@@ -729,6 +745,7 @@ def _write_draft(
         *find_column_typos(at, sources, assets),
         *(shadowed for source in sources for shadowed in find_shadowed_exports(source, assets)),
         *describe_newly_shared_assets(signing, file),
+        *losses,
         *lint_policies(sources, classes or get_epoch_taxonomy(current, previous_epoch), file.draft),
     ]
     drafted = file

@@ -19,7 +19,11 @@ import msgspec
 from comity.node.cli.membership.coalition_output import print_coalition_warnings, print_draft_changes
 from comity.node.cli.membership.coalition_proposals import DEFAULT_PROPOSAL_DAYS, submit_draft
 from comity.node.cli.membership.draft_consequences import describe_newly_shared_assets
-from comity.node.cli.membership.protection_losses import fetch_inheritance_changes
+from comity.node.cli.membership.protection_losses import (
+    describe_loss,
+    fetch_inheritance_changes,
+    list_table_losses,
+)
 from comity.node.cli.rules.policy_known_columns import find_column_typos
 from comity.node.cli.rules.policy_outdated_assets import (
     fetch_known_assets,
@@ -63,7 +67,7 @@ from comity.node.coalition.policy_mistakes import (
     require_effective_settings,
     require_known_classes,
 )
-from comity.node.coalition.protections import SEAL_PHRASE, PolicyComparison, build_example_asset_ids
+from comity.node.coalition.protections import PolicyComparison, build_example_asset_ids
 from comity.node.coalition.shadowed_exports import find_shadowed_exports
 from comity.node.coalition.shared_policy_file import is_safe_folder_name, regenerate_policy_files
 from comity.node.coalition.signed_successors import record_new_draft
@@ -90,12 +94,6 @@ class ProtectionChange:
     asset: str
     gained: list[str]
     lost: list[str]
-
-    def describe_loss(self) -> str:
-        return (
-            f"{self.asset} will lose a protection: Comity will no longer"
-            f" {', and will no longer '.join(self.lost)}"
-        )
 
 
 def publish_project_policy(
@@ -137,10 +135,10 @@ def publish_project_policy(
             ):
                 effects.append(change)
                 if change.lost:
-                    (losses if is_weakened else concerns).append(change.describe_loss())
+                    (losses if is_weakened else concerns).append(describe_loss(change.asset, change.lost))
             if source.name in before:
                 losses += _describe_widened_rules(before[source.name], source)
-        _add_unsealed_tables(signing, draft_spec, effects, losses)
+        _add_derived_tables(signing, draft_spec, effects, losses)
         typos = find_column_typos(at, sources, assets)
         identity = signing.load_organization_identity(at.organization_key, current.coalition)
         draft = draft_next_epoch(current, identity, now(), taxonomy=classes, policies=policies)
@@ -192,15 +190,15 @@ def publish_project_policy(
     print_output(value, at.as_json, lambda out: _print_publish_result(out, value, has_partners=has_partners))
 
 
-def _add_unsealed_tables(
+def _add_derived_tables(
     signing: SigningContext, draft: DraftPolicies, effects: list[ProtectionChange], losses: list[str]
 ) -> None:
-    """Add the derived tables that would stop inheriting sealing, which a comparison of the entries doesn't show."""
-    reported = {change.asset for change in effects if SEAL_PHRASE in change.lost}
+    """Add the tables that would stop inheriting sealing or a column class, which their entries don't show."""
+    reported = {change.asset: change.lost for change in effects}
     for table in fetch_inheritance_changes(signing, draft) or ():
-        if table.is_unsealed and table.asset not in reported:
-            effects.append(ProtectionChange(table.asset, [], [SEAL_PHRASE]))
-            losses.append(effects[-1].describe_loss())
+        if phrases := list_table_losses(table, reported.get(table.asset, ())):
+            effects.append(ProtectionChange(table.asset, [], phrases))
+            losses.append(describe_loss(table.asset, phrases, is_written=table.is_written))
 
 
 def _is_unused_starter_policy(signing: SigningContext, current: CoalitionFile) -> bool:

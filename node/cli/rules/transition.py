@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 from comity.node.cli.rules.record import deliver_and_report
 from comity.node.cli.terminal.commands import create_command_group, register_command
+from comity.node.cli.terminal.errors import require_confirmation
 from comity.node.cli.terminal.formatting import format_time_to_minute, shorten_id
 from comity.node.cli.terminal.listing import fetch_page, show_page_as_table
 from comity.node.cli.terminal.options import (
@@ -24,10 +25,10 @@ from comity.node.cli.terminal.options import (
     declare_number_option,
     declare_option,
 )
-from comity.node.cli.terminal.output import print_warnings
+from comity.node.cli.terminal.output import Console, print_warnings
 from comity.node.messages.escaping import quote_for_shell
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.name_escaping import qualify_asset_pattern
+from comity.protocol.serialization.name_escaping import qualify_asset_pattern, unescape_asset_names
 
 if TYPE_CHECKING:
     from comity.node.coalition.coalition_file import CoalitionFile
@@ -63,6 +64,9 @@ ColumnClassesOption = Annotated[
         "Also waive the column classes of your data, such as `personal`, so that the outputs don't inherit them.",
     ),
 ]
+AcceptLossOption = Annotated[
+    bool, declare_flag("--accept-loss", "Skip the confirmation prompt for a waiver over a partner's outputs.")
+]
 AssetOption = Annotated[
     str,
     declare_option(
@@ -92,6 +96,7 @@ def publish_transition(
     ] = "",
     tier_to: MinTierOption = 0,
     waives_classes: ColumnClassesOption = False,
+    accept_loss: AcceptLossOption = False,
     days: DaysOption = 90,
     strict: StrictOption = False,
     out: OutOption = None,
@@ -103,8 +108,7 @@ def publish_transition(
     right to consent to their use, allow a step with a lower trust tier to produce them, or allow them to be
     transferred to another coalition.
 
-    After a waiver, an output still inherits column classes, such as `personal`, from an input, unless all of
-    the input's owners pass --column-classes.
+    For what a waiver gives up and what it keeps, see `comity waive --help`.
     """
     from comity.node.signing.context import is_record_id
     from comity.node.signing.known_names import load_known_names
@@ -141,6 +145,9 @@ def publish_transition(
             " member's name."
         )
     print_warnings(warnings, strict=strict)
+    is_own = full_pattern.startswith(f"{identity.member}/")
+    if kind == "release" and not (accept_loss or is_own) and len(signing.read_coalition_file().members) > 1:
+        _confirm_waiver(at, full_pattern, waives_classes=waives_classes)
     signed = sign_transition(
         identity,
         kind,
@@ -163,6 +170,23 @@ def publish_transition(
         f", when created for {purpose}." if purpose else "."
     )
     deliver_and_report(signing, signed, out, message, as_json=at.as_json, warnings=warnings)
+
+
+def _confirm_waiver(at: SigningOptions, pattern: str, *, waives_classes: bool) -> None:
+    classes = (
+        "Your column classes, such as `personal`, will no longer apply to it."
+        if waives_classes
+        else "Your column classes still apply, but the writer's own policy can allow those columns in an export."
+    )
+    loss = (
+        f"{unescape_asset_names(pattern)} will lose a protection: Comity will no longer apply your owner policy or"
+        " require your consent when it, or anything derived from it, is used or sent to another member. Its writer can"
+        f" export it under the writer's own policy, unless this coalition's policy seals it. {classes}"
+    )
+    if not at.is_interactive:
+        raise ConfigError(f"Nothing was signed. {loss} If you intend this, add --accept-loss.")
+    Console().print(loss)
+    require_confirmation("Waive anyway?")
 
 
 def _require_classes_kept(file: CoalitionFile) -> None:

@@ -259,16 +259,18 @@ def _add_sealing_details(combined: StepResponse, responses: Sequence[CoalitionDe
       export.
     """
     outputs = set[str]()
+    sealed_by = list[str]()
     inputs = set[str]()
     step = list[PermittedIntent]()
     all_inputs: list[tuple[CoalitionCore, VerifiedRecord[MaterializationRecord]]] = []
     for decision in responses:
-        intent, permit = decision.tracked.intent, decision.tracked.current_permit
+        intent = decision.tracked.intent
+        permit = decision.tracked.current_permit
         if permit is not None:
             step.append((decision.core, intent, permit))
-            outputs.update(
-                out.group.asset for out in list_outputs_to_seal(decision.core, intent.body, permit.body)
-            )
+            if sealed := list_outputs_to_seal(decision.core, intent.body, permit.body):
+                outputs.update(out.group.asset for out in sealed)
+                sealed_by.append(decision.core.name)
             permitted_inputs = iter_permitted_inputs(
                 decision.core, intent, list_permitted_groups(intent.body, permit.body.claims)
             )
@@ -290,6 +292,7 @@ def _add_sealing_details(combined: StepResponse, responses: Sequence[CoalitionDe
             replace(each, is_filter_list=True) if each.asset in lists else each for each in combined.outputs
         ],
         sealed=sorted(outputs),
+        sealed_by=sorted(sealed_by),
         sealed_inputs=sorted(inputs),
         salted=sorted(find_outputs_to_salt(step)),
         shared=_list_shared_outputs(combined, responses[0].core),

@@ -1,9 +1,10 @@
 """Determines which coalitions decide on each output of a step, for a node that belongs to several.
 
-A coalition decides on an output in either of these cases:
+A coalition decides on an output in any of these cases:
 
 - The coalition's policy covers the output, or anything that the output is derived from.
 - A partner in the coalition owns some of the output's data, no matter which assets the data has passed through.
+- A partner in the coalition has waived its consent over some of that data, which still has column classes or is sealed.
 
 Spec: docs/spec/crossing.md section 1.
 """
@@ -23,7 +24,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.covered_assets import GOVERNANCE_MISSING
 from comity.node.core.heads import find_latest_heads
 from comity.node.derived_state.assets import require_governance, resolve_asset_id
-from comity.node.derived_state.class_carriers import is_carrying_classes
+from comity.node.derived_state.class_carriers import find_protected_partners, is_carrying_classes
 from comity.node.derived_state.stopped_inputs import find_skipped_inputs
 from comity.node.intents.drafting.chosen_versions import resolve_chosen_versions
 from comity.node.intents.drafting.drafts import require_coalitions_available, resolve_output_asset_ids
@@ -200,7 +201,9 @@ def split_step_by_coalition(
     _require_not_removed(covered)
     alliances = [core for core in present if all(map(require_governance(core).is_governed, step.outputs))]
     owner_coalitions_by_input = {
-        asset: _find_owner_coalitions(step.list_input_versions(asset), alliances) for asset in inputs
+        asset: _find_owner_coalitions(step.list_input_versions(asset), alliances)
+        | _find_protecting_coalitions(step.list_input_versions(asset), alliances, present)
+        for asset in inputs
     }
     owner_coalitions: dict[str, set[CoalitionCore]] = {}
     deciders: dict[str, set[CoalitionCore]] = {}
@@ -303,6 +306,26 @@ def _find_owner_coalitions(
                 )
             owner_coalitions.update(core for core in coalitions if core not in exempt_regions)
     return owner_coalitions
+
+
+def _find_protecting_coalitions(
+    versions: Sequence[InputVersion], alliances: Sequence[CoalitionCore], present: Sequence[CoalitionCore]
+) -> set[CoalitionCore]:
+    """Return the coalitions that enforce the column classes and sealing of partners that waived their consent.
+
+    Otherwise, this organization's own policy could remove those protections from anything that it derives next.
+    """
+    protecting = set[CoalitionCore]()
+    for core in {core for version in versions for core in version.records}:
+        records = (
+            version.records[core]
+            for version in versions
+            if core in version.records and core not in _find_exempt_regions(version, alliances)
+        )
+        protecting.update(
+            _follow_successors(core, partner) for partner in find_protected_partners(core, records)
+        )
+    return protecting.intersection(present)
 
 
 def _find_exempt_regions(version: InputVersion, alliances: Sequence[CoalitionCore]) -> set[CoalitionCore]:

@@ -184,7 +184,9 @@ async def test_copy_requires_consent_of_approvers_and_other_owners(temp_dir: Pat
             "plain/b": sorted([("copy_not_approved", NORTH), *both_causes])
         }
         # The clinic can release its say over the table, until it withdraws that.
-        published = await run_command(nodes[NORTH], "transition", "publish", "--asset", asset)
+        published = await run_command(
+            nodes[NORTH], "transition", "publish", "--asset", asset, "--accept-loss"
+        )
         await wait_for_causes(SOUTH, both_causes[:1])
         await run_command(
             nodes[NORTH], "transition", "withdraw", published.split()[published.split().index("Record") + 1]

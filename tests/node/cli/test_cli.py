@@ -428,7 +428,7 @@ def test_publish_commands_write_records_to_output_file(temp_dir: Path) -> None:
         run_comity(*arguments, "--home", home, "--out", out)
         return decode_body(decode_record(out.read_bytes()))
 
-    release = read_body("transition", "publish", "--asset", "institute.example/survival")
+    release = read_body("transition", "publish", "--asset", "institute.example/survival", "--accept-loss")
     assert (release.type, release.asset) == ("release", "institute.example/survival")
     policy = read_body("owner-policy", "publish", "--consent", "released=standing:90", "--consent", "*=live")
     assert [(c.data_class, c.mode, bool(c.until)) for c in policy.consents] == [

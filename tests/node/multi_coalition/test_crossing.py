@@ -165,7 +165,7 @@ def test_owner_rules_apply_to_partner_internal_derived_assets(study_harness: Stu
 
 def test_data_is_governed_internally_after_owner_waives_consent(study_harness: StudyHarness) -> None:
     north, institute = create_institute_with_data(study_harness)
-    north.comity("transition", "publish", "--asset", f"{INSTITUTE}/summary")
+    north.comity("transition", "publish", "--asset", f"{INSTITUTE}/summary", "--accept-loss")
     wait_until_truthy(lambda: institute.reader("study").list_transitions())
     institute.materialize("summary", "pooled")
     north.stop()

@@ -43,7 +43,7 @@ def create_three_nodes(harness):
         build_asset_rule("result", DEFERRED, APPROVED),
     )
     north.comity("owner-policy", "publish", "--consent", "*=standing:120", "--coalition", "study")
-    north.comity("waive", "--asset", f"{INSTITUTE}/result", "--coalition", "study")
+    north.comity("waive", "--accept-loss", "--asset", f"{INSTITUTE}/result", "--coalition", "study")
     issue_worker_token(NodeDirectory(north.home), "etl-1", ("*/**",), "production", now(), now() + 90 * DAY_S)
     automation = (
         "--kind",

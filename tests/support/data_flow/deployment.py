@@ -190,7 +190,14 @@ class Deployment:
     def change_policy(self, coalition, rules):
         site = self._write_policy_files(coalition, rules)
         self.comity(
-            "policy", "publish", site / "policy.toml", "--coalition", coalition, "--out", site / "epoch.toml"
+            "policy",
+            "publish",
+            site / "policy.toml",
+            "--coalition",
+            coalition,
+            "--out",
+            site / "epoch.toml",
+            "--accept-loss",
         )
         self._sign_and_join(coalition, site / "epoch.toml")
 
@@ -215,7 +222,7 @@ class Deployment:
 
     def _sign_and_join(self, coalition, file):
         for member in self._list_members(coalition)[1:]:
-            self.comity("coalition", "sign", file, "--yes", member=member)
+            self.comity("coalition", "sign", file, "--accept-loss", member=member)
         for member in self._list_members(coalition):
             self.comity("coalition", "join", file, member=member)
 

@@ -1,0 +1,176 @@
+"""Tests that a recipient can't remove a partner's column classes or sealing unnoticed, even after a waiver."""
+
+import re
+from contextlib import suppress
+from itertools import pairwise
+
+import pandas as pd
+import pytest
+
+from comity.node.client import NodeError
+from script_clinic import run_copy_step
+from sealed_study import RELEASED, create_sealed_study, find_unencrypted_files
+from study_coalitions import (
+    INSTITUTE,
+    back_up_node,
+    build_policy_toml,
+    run_study_harness,
+    wait_until_truthy,
+)
+
+pytestmark = pytest.mark.slow
+
+PERSONAL_RULE = """
+@id("personal-stays") @mode("restrict") @reason("personal_column")
+forbid(principal, action == Action::"include", resource in DataClass::"outgoing")
+when { resource.column_class == "personal" };
+"""
+SEALED = 'sealed = ["health"]\n'
+SHARED = {
+    "*/released": 'health\ncolumn_classes = { personal = ["name"] }',
+    "*/work/**": "working",
+    "*/pub/**": "outgoing",
+}
+OWN = {"*/**": "internal"}
+PLAIN = '\ncolumns = { name = "plain", days = "plain" }'
+
+
+class Study:
+    """A clinic's released table, and an institute that has its own policy too."""
+
+    def __init__(self, harness, header="", own=OWN, own_header=""):
+        self.harness = harness
+        self.study = create_sealed_study(harness, header + build_policy_toml(SHARED), PERSONAL_RULE)
+        self.north, self.institute = self.study.north, self.study.institute
+        harness.create_coalition("home", [self.institute], own_header + build_policy_toml(own))
+        back_up_node(self.institute)
+        self.study.release()
+
+    def copy(self, *assets):
+        for source, asset in pairwise(assets):
+            run_copy_step(source, asset, **self.study.build_step_options(self.institute))
+
+    def wait_for_clinic(self, asset):
+        def has_record():
+            with suppress(NodeError):
+                return self.north.reader("study").get_lineage(f"{INSTITUTE}/{asset}")["actuations"]
+
+        wait_until_truthy(has_record)
+
+    def waive(self, asset, *options):
+        self.north.comity("waive", "--asset", f"{INSTITUTE}/{asset}", "--accept-loss", *options)
+        wait_until_truthy(lambda: self.institute.reader("study").list_transitions())
+
+    def write_policy(self, coalition, text):
+        return self.harness.write_policy_files(coalition, text, PERSONAL_RULE) / "policy.toml"
+
+
+@pytest.fixture
+def harness():
+    with run_study_harness() as harness:
+        yield harness
+
+
+def list_losing_tables(text, phrase):
+    """Return the institute's tables that a message reports as losing a protection."""
+    pattern = rf"{INSTITUTE}/(\S+)( \(not written yet\))? will lose a protection: [^.]*no longer {phrase}"
+    return {name + note for name, note in re.findall(pattern, " ".join(text.split()))}
+
+
+def test_publisher_and_signer_must_accept_each_table_that_loses_a_column_class(harness):
+    study = Study(harness)
+    study.copy(RELEASED, "work/other")
+    study.institute.step("work/new", RELEASED)
+    study.institute.step("work/unwritten", "work/other")
+    study.copy(RELEASED, "work/cohort", "pub/all")
+    study.wait_for_clinic("pub/all")
+    publish = ("policy", "publish", "--coalition", "study")
+
+    # The source's class is removed.
+    policy = study.write_policy("study", build_policy_toml(SHARED | {"*/released": "health"}))
+    refusal = study.north.run_for_output(*publish, "--policy", policy, "--yes", status=2)
+    assert list_losing_tables(refusal, "classify name") == {"work/cohort", "work/other", "pub/all"}
+
+    # The recipient's entries override the class.
+    entries = {f"{INSTITUTE}/work/{name}": f"working{PLAIN}" for name in ("cohort", "new")}
+    policy = study.write_policy("study", build_policy_toml(entries | SHARED))
+    draft = policy.with_name("next.toml")
+    expected = {"work/cohort", "work/new (not written yet)", "pub/all"}
+    for arguments in (("--policy", policy), (policy, "--out", draft)):
+        refusal = study.institute.run_for_output(*publish, *arguments, "--yes", status=2)
+        assert list_losing_tables(refusal, "classify name") == expected
+    study.institute.comity(*publish, policy, "--out", draft, "--accept-loss")
+    unsigned = draft.read_bytes()
+    for options in ((), ("--yes",)):
+        refusal = study.north.run_for_output("coalition", "sign", draft, *options, status=2)
+        assert list_losing_tables(refusal, "classify name") == expected
+    assert draft.read_bytes() == unsigned
+
+    study.north.comity("coalition", "sign", draft, "--accept-loss")
+    for member in (study.north, study.institute):
+        member.comity("coalition", "join", draft)
+    study.copy(RELEASED, "work/cohort", "pub/all")
+    assert "name" in pd.read_parquet(study.institute.home / "data/pub/all.parquet")
+
+
+def test_recipients_own_entry_does_not_remove_column_classes_after_a_waiver(harness):
+    study = Study(harness, own={"*/relabeled": f"internal{PLAIN}"} | OWN)
+    refusal = study.north.run_for_output("waive", "--asset", f"{INSTITUTE}/waived", status=2)
+    assert "--accept-loss" in refusal
+    assert not study.north.reader("study").list_transitions()
+
+    study.waive("waived")
+    study.copy(RELEASED, "waived", "next", "relabeled", "pub/all")
+    assert list(pd.read_parquet(study.institute.home / "data/pub/all.parquet")) == ["days"]
+
+
+def test_coalition_stops_deciding_once_no_protection_remains(harness):
+    study = Study(harness)
+    study.waive("waived", "--column-classes")
+    study.copy(RELEASED, "waived")
+    assert set(study.institute.step("next", "waived").votes) == {INSTITUTE}
+
+
+def test_only_the_named_coalitions_unseal_an_export_after_a_waiver(harness):
+    export = {"*/vendor": 'outgoing\nkeep = ["days"]'}
+    own = {"*/waived": "internal", "*/next": "internal"} | export | OWN
+    study = Study(harness, SEALED, own, 'closed = ["outgoing"]\n')
+    study.waive("waived", "--column-classes")
+    study.copy(RELEASED, "waived", "next")
+    data = study.institute.home / "data"
+    assert not find_unencrypted_files(data)
+
+    sent = harness.directory / "vendor.csv"
+    command = ("export", "vendor", "--from", data / "next.parquet", "--source-asset", "next", "--to", sent)
+    refusal = study.institute.run_for_output(*command, status=1)
+    assert re.search(r"seals it \((.*?)\)", " ".join(refusal.split()))[1] == "study"
+    assert not sent.exists()
+
+    policy = SEALED + build_policy_toml({"*/vendor": "open"} | SHARED)
+    harness.change_policy("study", [study.institute, study.north], policy, PERSONAL_RULE)
+    study.institute.run_for_output(*command)
+    assert list(pd.read_csv(sent)) == ["days"]
+
+
+def test_writer_is_warned_only_by_the_change_that_unseals_its_table(harness):
+    study = Study(harness, SEALED)
+    study.copy(RELEASED, "work/cohort", "pub/all")
+    own = build_policy_toml({"*/work/cohort": "internal"} | OWN)
+    shared = SEALED + build_policy_toml({"*/work/cohort": "working"} | SHARED)
+
+    def write_draft(coalition, text, status):
+        policy = study.write_policy(coalition, text)
+        arguments = (policy, "--out", policy.with_name("next.toml"), "--coalition", coalition)
+        return study.institute.run_for_output("policy", "publish", *arguments, status=status)
+
+    # Either coalition still seals the tables if only the other one changes.
+    assert not list_losing_tables(write_draft("home", own, 0), "seal")
+    assert not list_losing_tables(write_draft("study", shared, 0), "seal")
+    harness.change_policy("home", [study.institute], own)
+    study.copy(RELEASED, "work/cohort")
+    assert not find_unencrypted_files(study.institute.home / "data")
+
+    assert list_losing_tables(write_draft("study", shared, 2), "seal") == {"work/cohort", "pub/all"}
+    harness.change_policy("study", [study.institute, study.north], shared, PERSONAL_RULE)
+    study.copy(RELEASED, "work/cohort")
+    assert find_unencrypted_files(study.institute.home / "data")
