@@ -7,10 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
+from typing import Literal
 
 from comity.attestation.authority.roles import is_listed_issuer
-from comity.protocol.bodies.governance import Policy, Release, Taxonomy
+from comity.protocol.bodies.governance import Credential, Policy, Release, Taxonomy
 from comity.protocol.decision_inputs.governance_state import GovernanceState
+from comity.protocol.serialization.identifiers import matches_pattern
 
 EVERYBODY = "*"
 
@@ -91,6 +93,42 @@ def is_listed_approver(
         for policy in policies
         for release in policy.releases
     )
+
+
+def find_approval_problem(
+    policies: Sequence[Policy],
+    taxonomy: Taxonomy,
+    asset: str,
+    writer: str,
+    owners: Iterable[str],
+    recipient: str,
+    signer: str,
+    credential: Credential | None,
+) -> Literal["", "needs_no_consent", "not_an_owner", "not_an_approver"]:
+    """Return why an approval of all versions of an asset can't count for a version, or `""` if it may count.
+
+    Args:
+        signer: the member that the approval comes from.
+        credential: the approver's credential, or `None` if the organization signed.
+    """
+    is_other_owner = signer in owners and signer not in (writer, recipient)
+    if credential is None:
+        return "" if is_other_owner else "needs_no_consent"
+    if not (
+        is_other_owner
+        or signer == writer
+        or is_listed_approver(policies, taxonomy, credential.classes, signer)
+    ):
+        return "not_an_owner"
+    releases = [release for policy in policies for release in policy.releases if release.approvals]
+    roles = {name for release in releases if not release.each_version for name in release.approvals}
+    is_approver = (
+        credential.subject_kind == "person"
+        and "approve" in credential.actions
+        and any(matches_pattern(pattern, asset) for pattern in credential.assets)
+        and not roles.isdisjoint(credential.classes)
+    )
+    return "not_an_approver" if releases and not is_approver else ""
 
 
 def requires_per_version_approval(

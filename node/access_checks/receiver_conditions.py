@@ -115,12 +115,14 @@ def _iter_unmet_release_conditions(
     request: AccessRequest[AccessKind], select_needs: Callable[[ReleaseNeeds], ReleaseNeeds]
 ) -> Iterator[UnmetCondition]:
     for core, version, reader, unmet_needs in request.missing_releases:
-        for cause in explain_missing_permissions(
-            version.body.asset,
-            reader,
-            select_needs(unmet_needs),
-            _get_coalition_name_for_hint(request, core, version),
-        ):
+        needs = select_needs(unmet_needs)
+        # An owner that shares several coalitions with this organization must be told in which one to consent.
+        others = core.coalitions.list_other_cores(core)
+        is_ambiguous = any(
+            owner in other.record_set.epoch.members for other in others for owner in needs.owners
+        )
+        name = core.name if is_ambiguous else _get_coalition_name_for_hint(request, core, version)
+        for cause in explain_missing_permissions(version.body.asset, reader, needs, name):
             yield UnmetCondition(cause, core, version.body.asset)
 
 

@@ -81,7 +81,7 @@ class ShareService:
                 read_range, file_range.to_prefixed_bytes(), paths, request.offset, length
             )
         except RequestRefusedError as exc:
-            problem = ProblemFrame(exc.code, exc.message[:255])
+            problem = ProblemFrame.from_message(exc.code, exc.message)
         except DecodeError as exc:
             problem = ProblemFrame("frame_wrong", str(exc)[:200])
         except OSError as exc:

@@ -30,6 +30,7 @@ from comity.attestation.evaluation.reporting_rights import (
 from comity.attestation.evaluation.reviews import ValidCodeStatements
 from comity.attestation.state_machines.releases import COPY_DECLINED
 from comity.node.audit.past_governance import GovernanceHistory
+from comity.node.audit.row_grants import describe_grant, get_grant_outcome
 from comity.node.messages.vouchers import build_voucher_rows
 from comity.node.store.history import StoredRecord
 from comity.protocol.bodies.contradictions import CONTRADICTION_RULES
@@ -126,6 +127,8 @@ def _describe_record(record: StoredRecord, history: GovernanceHistory) -> str:
     kind = record.header.kind
     short_id = record.id.hex()[:16]
     messages = history.wording
+    if get_grant_outcome(record, history.format_version):
+        return describe_grant(record, history, "record")
     if kind == "credential":
         return messages("record.credential", holder=history.describe_credential_holder(record.id)[0])
     if kind == "offer":

@@ -52,6 +52,8 @@ _COLOR_ALIASES: Final = {
     "never reported": "defer",
     "served": "approved",
     "key_sent": "copied",
+    "waived": "copy_approved",
+    "certified": "approved",
     "": "voted",
 }
 """Maps an outcome or a status to the outcome whose color it shares."""

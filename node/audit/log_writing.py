@@ -110,7 +110,7 @@ class LogWriter:
             if intent is not None and since - LOOKBACK_S <= intent.header.at < before:
                 scan.add_report_candidate(intent.id, intent.header.at)
             if (kind == "intent" and since - LOOKBACK_S <= header.at < before) or (
-                is_in_period and kind in ("observation", "share_release")
+                is_in_period and kind in ("observation", "share_release", "transition")
             ):
                 scan.add_report_candidate(record, header.at)
             elif is_in_period and header.member == member and kind in ("vote", "permit", "refusal"):

@@ -135,7 +135,10 @@ class GovernanceHistory:
 
     def get_latest_policy_records(self) -> list[StoredRecord]:
         """Return the newest epoch's taxonomy record followed by its policy records, or `[]` if any is missing."""
-        required_keys = self.epochs[self._chain[-1].id].list_taxonomy_and_policies()
+        return self.get_policy_records(self._chain[-1].id)
+
+    def get_policy_records(self, epoch: bytes) -> list[StoredRecord]:
+        required_keys = self.epochs[epoch].list_taxonomy_and_policies()
         records = [self.policy_records[key] for key in required_keys if key in self.policy_records]
         return records if len(records) == len(required_keys) else []
 

@@ -40,6 +40,7 @@ from comity.node.audit.log_verdict import LogVerdict
 from comity.node.audit.past_governance import GovernanceHistory
 from comity.node.audit.row_counts import RowTally
 from comity.node.audit.row_deliveries import encode_delivery_details
+from comity.node.audit.row_grants import is_own_grant
 from comity.node.audit.row_keys import is_key_delivery
 from comity.node.audit.rows import ReportRow, describe_row
 from comity.node.audit.rows_from_records import RowSource
@@ -336,7 +337,9 @@ class _RowChecker:
             return row_sources.collect_intent_records(
                 root, self._find_related, self._find_adverse, self._records.get
             )
-        if root is not None and is_key_delivery(root, audit.member, audit.v):
+        if root is not None and (
+            is_key_delivery(root, audit.member, audit.v) or is_own_grant(root, audit.member, audit.v)
+        ):
             return RowSource(root, [])
         if root is None or not row_sources.is_copy_observation(root, audit.member, audit.v):
             raise build_folder_error(

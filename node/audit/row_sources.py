@@ -19,6 +19,7 @@ from comity.attestation.state_machines.releases import (
 )
 from comity.node.audit.adverse_records import ADVERSE_RECORD_KINDS, RelatedRecordLookup
 from comity.node.audit.past_governance import GovernanceHistory, RecordFinder
+from comity.node.audit.row_grants import is_own_grant
 from comity.node.audit.row_keys import collect_key_records, is_key_delivery
 from comity.node.audit.rows import DELIVERY_FORMAT
 from comity.node.audit.rows_from_records import COPY_EVENT_OUTCOMES, RowSource, get_observed_version_id
@@ -268,6 +269,8 @@ def iter_row_sources(
                 yield row_source
         elif is_key_delivery(root, history.member, history.format_version):
             yield RowSource(root, collect_key_records(root, store.find))
+        elif is_own_grant(root, history.member, history.format_version):
+            yield RowSource(root, list(filter(None, map(store.find, root.header.subject))))
         elif root.header.kind == "intent":
             row_source = collect_intent_records(root, store.find_by_subject, find_adverse, store.find)
             if root.header.at >= since or any(

@@ -21,8 +21,10 @@ STOP_STATUSES: Final = ("blocked", "failed", "discarded")
 """The statuses that a step can report. If it reports several for one output, the row gets the first in this order."""
 Strings = tuple[str, ...]
 READS_FORMAT: Final = 10
-"""The first format that shows the extracts that agents received, and the keys that were sent to partners."""
+"""The first format that shows the extracts that agents received, the keys sent to partners, and waivers."""
 KEY_OUTCOME: Final = "key_sent"
+WAIVER_OUTCOME: Final = "waived"
+CERTIFICATION_OUTCOME: Final = "certified"
 SERVED_STATUS: Final = "served"
 DELIVERY_FORMAT: Final = 9
 """The first format that has the deliveries of `comity export`, and `delivery` and the columns after it."""
@@ -224,7 +226,7 @@ def describe_row(row: ReportRow, format_version: int = NEWEST_FORMAT) -> str:
             wording("row.out_of_date", version="".join(row.versions)[:16], asset=row.asset),
             row.text,
         ]
-    elif row.outcome == KEY_OUTCOME:
+    elif row.outcome in (KEY_OUTCOME, WAIVER_OUTCOME, CERTIFICATION_OUTCOME):
         sentences = [row.text]
     elif row.outcome in wording.sections["result"]:
         version = row.asset

@@ -22,7 +22,7 @@ import msgspec
 from comity.attestation.evaluation.approvals import DECLINED
 from comity.attestation.evaluation.claims import PermittedGroup, get_unpermitted_outcome_kind
 from comity.attestation.evaluation.reviews import ValidCodeStatements
-from comity.attestation.policy.releases import EVERYBODY
+from comity.attestation.policy.releases import EVERYBODY, find_approval_problem
 from comity.attestation.state_machines.deletions import DELETED, STORE, compute_deletion_subject
 from comity.attestation.state_machines.releases import (
     COPY_DECLINED,
@@ -44,6 +44,7 @@ from comity.node.audit.row_classes import (
 )
 from comity.node.audit.row_columns import describe_enforcement, find_version_classes, set_column_fields
 from comity.node.audit.row_deliveries import set_delivery_fields, set_delivery_status
+from comity.node.audit.row_grants import build_grant_row, get_grant_outcome
 from comity.node.audit.row_keys import build_key_row
 from comity.node.audit.row_recipients import set_recipient_fields
 from comity.node.audit.row_status import (
@@ -82,6 +83,7 @@ from comity.protocol.bodies.execution import (
     Vote,
     VoteRequest,
 )
+from comity.protocol.bodies.governance import Credential
 from comity.protocol.bodies.outcome import Cause, Need, OutcomeKind, count_range_indices
 from comity.protocol.bodies.recipient_changes import RECIPIENT_CLAIM
 from comity.protocol.bodies.stops import Stop, read_stop
@@ -142,12 +144,18 @@ class RowSource:
             return list(IntentRowBuilder(self, history, findings).iter_rows())
         if self.root.header.kind == "share_release":
             return [build_key_row(self.root, history)]
+        if get_grant_outcome(self.root, history.format_version):
+            grant_row = build_grant_row(self.root, history)
+            self.add_findings(grant_row, [self.root], self.root.header.at, history, findings)
+            return [grant_row]
         adverse = findings.find_adverse_records([self.root], self.root.header.at)
         row = build_copy_row(
             self, history, [f.record for f in adverse if (f.what, f.target.id) == ("revoked", self.root.id)]
         )
         if row.outcome == RECIPIENT_OUTCOME:
             set_recipient_fields(row, self.root, self.details, history.wording)
+        if row.outcome == "copy_approved" and history.format_version >= READS_FORMAT:
+            _mark_ignored_approval(row, self, history)
         # The version that accompanies an approval of copies serves only to identify the asset.
         copied = [record for record in self.related if record.id == get_observed_version_id(self.root)]
         if history.format_version >= STATUS_FORMAT:
@@ -911,3 +919,31 @@ def build_copy_row(
         if not (is_same and header.member == version.member and history.describe_approver(root)):
             _append_row_text(row, wording("row.invalid_answer"))
     return row
+
+
+def _mark_ignored_approval(row: ReportRow, row_source: RowSource, history: GovernanceHistory) -> None:
+    """If an approval of copies didn't count under the rules at its time, state why instead of when it expires."""
+    root = row_source.root
+    epochs = [i for i, epoch in history.epochs.items() if epoch.started <= root.header.at]
+    rules = history.get_policy_records(epochs[-1]) if epochs else []
+    version = next((record for record in row_source.related if record.header.kind == "actuation"), None)
+    if version is None or not rules:
+        return
+    link = history.find(root.authority) if root.authority is not None else None
+    credential = link.body if link is not None and isinstance(link.body, Credential) else None
+    taxonomy, *policies = (record.body for record in rules)
+    if problem := find_approval_problem(
+        policies,
+        taxonomy,
+        version.body.asset,
+        version.member,
+        row.owners,
+        row.recipient,
+        root.member,
+        credential,
+    ):
+        reason = history.wording(f"ignored.{problem}", member=root.member)
+        row.text = history.wording(
+            "ignored.sentence", epoch=history.get_epoch_number(epochs[-1]), reason=reason
+        )
+        row_source.proofs.setdefault(row.asset, set()).update(record.id for record in rules)

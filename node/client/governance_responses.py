@@ -378,9 +378,10 @@ class ReleaseEntry(TypedDict):
     """The asset. Empty if the approval is for a partner's asset that this node does not have."""
     to: str
     """The member that receives copies, or `*` for every member."""
-    state: Literal["approved", "waiting", "declined", "outdated"]
+    state: Literal["approved", "ignored", "waiting", "declined", "outdated"]
     """`waiting` if the policy releases the asset to this member but an approval is required first. Only entries for a
-    single version can be `declined` or `outdated`. Such entries are removed from the list once the copy is made.
+    single version can be `declined` or `outdated`. Such entries are removed from the list once the copy is made. An
+    approval is `ignored` if its signer can't approve the asset's latest version.
     """
     who: list[str]
     """The person or organization that approved, or the authority classes and organizations that still must approve."""
@@ -402,7 +403,7 @@ class ReleaseEntry(TypedDict):
     """The digest of the version's content."""
     rows: NotRequired[int]
     reason: NotRequired[str]
-    """Why the version is declined or outdated. Otherwise empty."""
+    """Why the version is declined or outdated, or why the approval is ignored. Otherwise empty."""
     shared: NotRequired[bool]
     """Whether the member fetches the version from this node through `comity share`."""
 

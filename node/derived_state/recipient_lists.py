@@ -63,6 +63,11 @@ def find_exclusions(core: CoalitionCore, version: VersionRecord, receiver: str) 
     return [applicable[owner] for owner in sorted(applicable)]
 
 
+def find_source_writers(core: CoalitionCore, version: VersionRecord) -> set[str]:
+    """Return the members whose recipient lists can apply to a version."""
+    return {writer for writer, _ in _trace_sources((core, version))}
+
+
 class PendingForward(NamedTuple):
     """A partner's latest version of a shared asset, and the recipients that need this organization's consent."""
 

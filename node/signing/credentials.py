@@ -455,11 +455,38 @@ def sign_revocation(
         identity = signing.load_holder_identity(key, signing.load_credential(under))
     else:
         identity = signing.load_organization_identity(organization_key, target.header.coalition)
-    if identity.member != target.header.member:
-        raise ConfigError(
-            f"This record belongs to {target.header.member}, and only that organization can revoke it."
-        )
+    require_allowed_revoker(signing, identity, target)
     return sign_record_revocation(identity, target, reason)
+
+
+def require_allowed_revoker(signing: SigningContext, identity: SigningIdentity, target: SignedRecord) -> None:
+    """Refuse to revoke or withdraw `target` with an identity whose revocation the nodes would ignore."""
+    from comity.node.client import NodeError
+
+    header = target.header
+    if identity.member != header.member:
+        raise ConfigError(
+            f"This record belongs to {header.member}, and only that organization can revoke it."
+        )
+    if identity.coalition != header.coalition:
+        raise ConfigError(
+            "This record belongs to another coalition. Specify that coalition with --coalition, or use a credential"
+            " that was issued for it."
+        )
+    if identity.authority is None:
+        return
+    # A holder can revoke what it signed, and what was signed under a credential that it delegated.
+    while header.key != identity.signer.key_id:
+        if header.authority is None:
+            raise ConfigError(
+                "This key can't revoke the record, because it neither signed the record nor delegated to the signer."
+                " Use the key that signed it, or omit --key and the credential to use the organization key."
+            )
+        try:
+            header = signing.with_coalition(header.coalition).load_record(header.authority.hex()).header
+        except NodeError:
+            # A revocation can be urgent, so sign it even if the delegations can't be checked.
+            return
 
 
 def sign_record_revocation(

@@ -312,7 +312,7 @@ def list_releases(core: CoalitionCore, selection: ListFilter) -> ListPage:
     The list is ordered by asset. If `selection` specifies a page, it is ordered newest first instead.
     """
     row_filter = ResolvedFilter.from_selection(
-        core, selection, ("approved", "waiting", "declined", "outdated")
+        core, selection, ("approved", "ignored", "waiting", "declined", "outdated")
     )
     rows: list[Any] = [
         row

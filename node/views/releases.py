@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Final, cast
 
-from comity.attestation.policy.releases import is_listed_approver
+from comity.attestation.policy.releases import find_approval_problem
 from comity.attestation.state_machines.releases import (
     MEMBER,
     ReleaseNeeds,
@@ -30,10 +30,10 @@ from comity.node.client.governance_schemas import list_copy_refusal_codes
 from comity.node.client.json_values import reason_to_json
 from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
-from comity.node.core.heads import resolve_effective_head
+from comity.node.core.heads import list_effective_heads, resolve_effective_head
 from comity.node.derived_state.approvers import get_signer_name, get_signing_credential
 from comity.node.derived_state.automation_credentials import get_default_environment
-from comity.node.derived_state.recipient_lists import find_exclusions
+from comity.node.derived_state.recipient_lists import find_exclusions, find_source_writers
 from comity.node.derived_state.results import (
     is_copied,
     is_delivered,
@@ -56,6 +56,15 @@ if TYPE_CHECKING:
     from comity.node.client.explanation_responses import BridgeRefusal
     from comity.node.client.governance_responses import ReleaseEntry
     from comity.node.client.responses import WaitingSummary
+
+_APPROVAL_PROBLEMS: Final = {
+    "needs_no_consent": "the consent of {member} is not needed. An organization's consent counts only if it owns data"
+    " in the latest version, and is neither the writer nor the recipient",
+    "not_an_owner": "{member} is the recipient or owns no data in the latest version, and neither the release's"
+    " `approvers` nor the class's `issuers` lists it",
+    "not_an_approver": "the signer is not a person who may approve all versions of this asset in an authority class"
+    " that a release requires",
+}
 
 
 def list_release_entries(core: CoalitionCore) -> list[ReleaseEntry]:
@@ -239,9 +248,7 @@ def _iter_approved_release_rows(
             # This approval applies to a single version.
             continue
         asset = names.get(agreement.header.subject[0], "")
-        if asset and _is_from_outsider(core, agreement, newest[asset]):
-            continue
-        yield {
+        row: ReleaseEntry = {
             "asset": asset,
             "to": str(agreement.body.parameters[MEMBER]),
             "state": "approved",
@@ -251,21 +258,44 @@ def _iter_approved_release_rows(
             "data_classes": _get_data_classes(newest[asset]) if asset else [],
             "record": agreement.id.hex(),
         }
+        reason = _explain_ignored_approval(core, agreement, newest[asset]) if asset else ""
+        yield {**row, "state": "ignored", "reason": reason} if reason else row
 
 
-def _is_from_outsider(
-    core: CoalitionCore, approval: VerifiedRecord[Observation], version: VerifiedRecord[MaterializationRecord]
-) -> bool:
-    """Check whether a person's release approval is ignored because of the organization that they belong to."""
-    credential = get_signing_credential(core, approval)
+def _explain_ignored_approval(
+    core: CoalitionCore, approval: VerifiedRecord[Observation], newest: VerifiedRecord[MaterializationRecord]
+) -> str:
+    """Explain why a release approval counts for no partition's latest version, or return `""` if it may count."""
     governance = core.record_set.get_governance()
-    if credential is None or governance is None:
-        return False
-    state = version.header.governance
-    owners = set(state.owners if state is not None else ()) - {str(approval.body.parameters.get(MEMBER))}
-    policies = (bundle.policy for bundle in governance.policies)
-    return approval.member not in (version.member, *owners) and not is_listed_approver(
-        policies, governance.taxonomy, credential.classes, approval.member
+    if governance is None:
+        return ""
+    policies = [bundle.policy for bundle in governance.policies]
+    credential = get_signing_credential(core, approval)
+    recipient = str(approval.body.parameters.get(MEMBER))
+    asset = newest.body.asset
+
+    def find_problem(version: VerifiedRecord[MaterializationRecord]) -> str:
+        owners = set(version.header.governance.owners if version.header.governance is not None else ())
+        if credential is None and approval.member not in owners:
+            # An organization's consent also lifts the recipient list of any upstream asset that it shared.
+            owners |= find_source_writers(core, version)
+        return find_approval_problem(
+            policies,
+            governance.taxonomy,
+            asset,
+            version.member,
+            owners,
+            recipient,
+            approval.member,
+            credential,
+        )
+
+    if not (problem := find_problem(newest)):
+        return ""
+    heads = list_effective_heads(core, asset, None, get_default_environment(core))
+    versions = core.record_set.get_all({head.actuation for head in heads}, MaterializationRecord)
+    return (
+        _APPROVAL_PROBLEMS[problem].format(member=approval.member) if all(map(find_problem, versions)) else ""
     )
 
 

@@ -266,7 +266,7 @@ def _predict_release_needs(core: CoalitionCore, asset: str, member: str) -> Rele
         core.record_set, core.record_set.list_by_subject(compute_release_subject(asset)), core.clock.now()
     )
     is_approved = any(
-        record.body.parameters.get(MEMBER) in (member, EVERYBODY)
+        record.role == "subject" and record.body.parameters.get(MEMBER) in (member, EVERYBODY)
         for record in agreement_records
         if record.member == core.identity.member
         or is_listed_approver(policies, governance.taxonomy, terms.approvals, record.member)

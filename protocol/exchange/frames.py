@@ -8,7 +8,7 @@ Spec: docs/spec/peer.md.
 
 from __future__ import annotations
 
-from typing import Annotated, Literal, TypeAlias
+from typing import Annotated, Final, Literal, TypeAlias
 
 import msgspec
 
@@ -52,7 +52,8 @@ _Ids: TypeAlias = Annotated[tuple[Digest, ...], msgspec.Meta(max_length=FETCH_ID
 _Text: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=NOTE_BYTES_MAX)]
 _Notes: TypeAlias = Annotated[tuple[_Text, ...], msgspec.Meta(max_length=NOTES_MAX)]
 _Signature: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=64)]
-Detail: TypeAlias = Annotated[str, msgspec.Meta(max_length=255)]
+DETAIL_CHARS_MAX: Final = 255
+Detail: TypeAlias = Annotated[str, msgspec.Meta(max_length=DETAIL_CHARS_MAX)]
 """Text for a log message. It may contain any characters, because it may quote invalid input."""
 Incarnation: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=32)]
 SiteResponseState: TypeAlias = Literal["answered", "working", "waits", "declined"]
@@ -359,6 +360,22 @@ class ProblemFrame(CanonicalStruct, frozen=True, tag="problem", tag_field="frame
 
     code: Code
     detail: Detail = ""
+
+    @classmethod
+    def from_message(cls, code: str, message: str) -> ProblemFrame:
+        """Build a response from a message of any length, without cutting off a command in backticks."""
+        if len(message) <= DETAIL_CHARS_MAX:
+            return cls(code, message)
+        room = DETAIL_CHARS_MAX - len("... ")
+        text = message[:room]
+        if text.count("`") % 2:
+            start = text.rindex("`")
+            end = message.find("`", room) + 1
+            # Make room for the first command by dropping the opening words. Omit any other command that doesn't fit.
+            if text.count("`") == 1 and end and end - room < start:
+                return cls(code, "... " + message[end - room : end].partition(" ")[2])
+            text = text[:start]
+        return cls(code, f"{text.rstrip()} ...")
 
 
 PeerRequest: TypeAlias = (

@@ -199,6 +199,20 @@ def derive_key_row(record: Record, recipient: str, records: Records) -> Map:
     return build_row("key_sent", record.header["at"], versions=sorted(i.hex() for i in versions), **columns)
 
 
+def derive_grant_row(record: Record, statement: Map) -> Map | None:
+    """Section 4.7."""
+    header = record.header
+    body = record.body
+    if statement["v"] < 10 or header["member"] != statement["member"] or header.get("authority"):
+        return None
+    if record.kind == "transition" and body["type"] == "release":
+        columns = {"asset": body["asset"], "purpose": body.get("purpose", "")}
+        return build_row("waived", header["at"], member=header["member"], **columns)
+    if record.kind == "observation" and (body["claim"], header["outcome"]) == ("certified", "observed"):
+        return build_row("certified", header["at"], member=header["member"], asset="")
+    return None
+
+
 def derive_basis(row: Map, member: str) -> str:
     """Section 4.5."""
     is_written = row["decision"] and row["versions"]
@@ -604,6 +618,8 @@ class Report:
             ensure(self.has_filter or len(rows) >= len(derived), "a record lacks one of its rows")
         elif recipient := find_key_recipient(record.header, record.body, self.statement):
             derived = [derive_key_row(record, recipient, records)]
+        elif grant := derive_grant_row(record, self.statement):
+            derived = [grant]
         elif is_upload(record.header, record.body, self.statement):
             derived = [derive_upload_row(record, rows[0], about, records)]
         elif is_recipient_change(record.header, record.body, self.statement):

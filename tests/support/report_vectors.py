@@ -16,6 +16,7 @@ import trio
 from structlog.testing import capture_logs
 
 from audit_scenario import read_decision_rows, resign_report, run_audit_scenario, tamper_and_resign_report
+from card_study import CardStudy
 from comity.attestation.bundles.roots import compute_roots_fingerprint, parse_roots
 from comity.node.audit.statement import CURRENT_FORMAT
 from comity.node.audit.wording import load_wording
@@ -255,6 +256,15 @@ def _generate_read_reports(directory):
         study.north.comity("audit", "--out", report)
         yield "reads", "a partner's agent received a key and an extract", report, {}
         yield "key", "a key is left out of all files", remove_key_row(report, study.north), {}
+    with run_study_harness() as harness:
+        cards = CardStudy(harness)
+        cards.certify()
+        cards.certify("--revoke")
+        cards.bank.comity("waive", "--asset", "lab.example/spending")
+        cards.bank.comity("release", "approve", "cards", "--to", "lab.example", status=1)
+        report = directory / "grants"
+        cards.bank.comity("audit", "--out", report)
+        yield "grants", "a waiver, a revoked certification, and an approval that doesn't count", report, {}
 
 
 def write_vectors(out):

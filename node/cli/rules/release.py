@@ -158,12 +158,13 @@ def approve(
     show`.
 
     If your approval does not count toward releasing the latest version, for example because you don't have
-    the required authority class, the command explains why and exits with status 1.
+    the required authority class, the command explains why and exits with status 1. A recipient's approval of
+    its own release is refused before signing, with status 2.
     """
     from comity.attestation.state_machines.releases import sign_version_release_approval
     from comity.node.signing.context import now
 
-    signing = at.load_signing_context().with_record_coalition(credential)
+    signing = _select_common_coalition(at.load_signing_context().with_record_coalition(credential), asset)
     identity = _load_signing_identity(at, signing, key, credential)
     asset_id = _resolve_single_asset(signing, identity, asset)
     is_version_selected = bool(version) or partition is not None
@@ -186,6 +187,18 @@ def approve(
     _deliver_version_decisions(
         at, signing, credential, rows, map(sign_version_approval, rows), out, "Approved"
     )
+
+
+def _select_common_coalition(signing: SigningContext, asset: str) -> SigningContext:
+    """If no coalition is selected, select the only one that this organization shares with a partner asset's writer."""
+    from comity.node.coalition.coalition_file import read_coalition_file
+
+    if signing.home.selection_error is None or signing.asks:
+        return signing
+    members = {signing.read_config().member, asset.partition("/")[0]}
+    files = (read_coalition_file(home.coalition) for home in signing.home.list_coalitions())
+    common = [file.coalition for file in files if members.issubset(file.current_members)]
+    return signing.with_coalition(common[0]) if len(common) == 1 else signing
 
 
 def _approve_all_versions(
@@ -215,7 +228,7 @@ def _approve_all_versions(
             f" {', '.join(members)}, or '*' for all members. To release to a member of another coalition,"
             " first add that member to `[[releases]]` in the policy. '*' then includes that member too."
         )
-    if credential and to == identity.member != get_member_id(asset_id):
+    if to == identity.member != get_member_id(asset_id):
         _require_listed_approver(signing, credential, asset_id, to)
     signed = sign_asset_release_approval(identity, asset_id, to, now() + days * DAY_S, now())
     causes_before = _fetch_release_status(signing, asset_id, to).causes if out is None else []
@@ -227,6 +240,9 @@ def _approve_all_versions(
         if status_after and unmet_needs and unmet_needs == causes_before
         else ""
     )
+    rows = signing.create_reader_client().list_releases() if out is None else []
+    entry = next((row for row in rows if row["record"] == signed.id.hex()), None)
+    problem = problem or (entry.get("reason", "") if entry else "")
     result |= {
         "asset": asset_id,
         "to": to,
@@ -244,8 +260,12 @@ def _approve_all_versions(
             "  If the data is transferred to another coalition, this also covers that coalition's members,"
             " where the policy allows."
         )
+    if entry and not entry["asset"]:
+        lines.append(
+            "  This node has no version of the asset, so it could not check whether the approval counts."
+        )
     lines += [f"  still missing: {need.message}" for need in unmet_needs]
-    if not unmet_needs:
+    if not unmet_needs and not problem:
         lines.append(f"  If all other requirements are met, {_describe_delivery(signing, asset_id, to)}.")
     show_lines(result, at.as_json, *lines)
     if problem:
@@ -261,7 +281,7 @@ def _require_listed_approver(signing: SigningContext, credential: str, asset: st
     file = signing.read_coalition_file()
     policies = get_epoch_policies(file, file.epochs[-1]).values()
     taxonomy = get_epoch_taxonomy(file, file.epochs[-1])
-    classes = decode_credential_body(signing.load_credential(credential)).classes
+    classes = decode_credential_body(signing.load_credential(credential)).classes if credential else ()
     if taxonomy is None or not is_listed_approver(policies, taxonomy, classes, recipient):
         raise ConfigError(
             f"{recipient} can't approve a release to itself, because the approval must come from the data's owner."
@@ -451,19 +471,33 @@ def withdraw(
     credential: CredentialOption = "",
     out: OutOption = None,
 ) -> None:
-    """Withdraw a release approval, using the key that signed it.
+    """Withdraw a release approval, using the key that signed it or the key of the signer's organization.
 
     Existing copies are not removed.
     """
+    from comity.node.client import NodeError
     from comity.node.signing.approvals_and_tickets import sign_withdrawal
+    from comity.node.signing.credentials import require_allowed_revoker
 
     signing = at.load_signing_context().with_record_coalition(named)
     identity = _load_signing_identity(at, signing, key, credential)
     record = signing.resolve_record_id(named, "observation")
-    result = signing.deliver(sign_withdrawal(identity, record), out, publish=out is None) | {
-        "withdrawn": record
-    }
-    show_lines(result, at.as_json, f"{identity.member} withdrew {shorten_id(record)}.")
+    # A withdrawal can be written to a file on a machine that has no running node.
+    with suppress(*([NodeError] if out else [])):
+        target = signing.load_record(record)
+        if target.header.kind != "observation":
+            raise ConfigError(
+                f"{shorten_id(record)} is not a release approval. To list the approvals, run:",
+                command="comity release list",
+            )
+        require_allowed_revoker(signing, identity, target)
+    result = signing.deliver(sign_withdrawal(identity, record), out, publish=out is None)
+    message = f"{identity.member} withdrew {shorten_id(record)}."
+    if out:
+        message = (
+            f"Wrote a withdrawal of {shorten_id(record)} to {out}. To publish it, use `comity record submit`."
+        )
+    show_lines(result | {"withdrawn": record}, at.as_json, message)
 
 
 @register_command(
@@ -473,7 +507,9 @@ def withdraw(
     "comity release list --json",
     per_coalition=True,
     option_help={
-        "outcome": ("Only show releases with this status: `approved`, `waiting`, `declined`, or `outdated`."),
+        "outcome": (
+            "Only show releases with this status: `approved`, `ignored`, `waiting`, `declined`, or `outdated`."
+        ),
         "member": "Only show releases for which this member is the recipient.",
     },
 )
@@ -483,6 +519,7 @@ def list_releases(at: ListOptions) -> None:
     A copy has the status `waiting` if the policy allows a partner to receive one of your assets, but a
     required approver or another owner of the data has not approved the release yet. If the policy requires
     each version to be approved separately, each version is listed until it has been copied to the partner.
+    An approval has the status `ignored` if its signer can't approve the asset's latest version.
     """
     page = fetch_page(at, "releases")
     show_page_as_table(
@@ -503,6 +540,8 @@ def list_releases(at: ListOptions) -> None:
     notes = {(row["asset"], describe_next_step(row)): row for row in version_rows if not at.as_json}
     for (_, note), row in notes.items():
         Console().print(f"{format_release_entry(row)} is {row['state']}: {note.removesuffix('.')}.")
+    for row in (row for row in page.rows if row["state"] == "ignored" and not at.as_json):
+        Console().print(f"{shorten_id(row['record'])} is ignored: {row.get('reason')}.")
 
 
 def _fetch_release_status(signing: SigningContext, asset: str, to: str) -> ReleaseResponse:

@@ -412,7 +412,7 @@ def handle_peer_key_request(
         return KeysFrame(_release_keys_to_partner(core, home, request))
     except RequestRefusedError as exc:
         if exc.code != "sealing_unready":
-            return ProblemFrame(exc.code, exc.message[:255])
+            return ProblemFrame.from_message(exc.code, exc.message)
         log.warning("sealing_unready", detail=exc.message)
         return ProblemFrame(exc.code, "The writer's node cannot derive the key. Its log has the details.")
 
