@@ -94,7 +94,9 @@ def test_excluded_member_gets_derived_data_only_after_owner_approval(study_harne
     start_web_ui(study_harness, study.north)
     rows = {row["recipient"]: row for row in fetch_overview(study.north)["disclosures"]}
     (forwarded_detail,) = rows[SOUTH]["details"]
-    (copy,) = rows[INSTITUTE]["details"]
+    details = {detail["how"]: detail for detail in rows[INSTITUTE]["details"]}
+    assert details.keys() == ({"copy", "key"} if text == SEALED_POLICY else {"copy"})
+    copy = details["copy"]
     assert (forwarded_detail["how"], forwarded_detail["via"], forwarded_detail["derived_from"]) == (
         "forward",
         INSTITUTE,

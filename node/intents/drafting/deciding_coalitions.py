@@ -16,6 +16,7 @@ from dataclasses import dataclass, replace
 from graphlib import CycleError, TopologicalSorter
 
 from comity.attestation.evaluation.owners import was_member
+from comity.attestation.state_machines.invalidation import VersionRecord
 from comity.attestation.state_machines.releases import find_release_needs, was_exported_to
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import InputSpec, OutputSpec, StepRequest
@@ -29,7 +30,7 @@ from comity.node.derived_state.stopped_inputs import find_skipped_inputs
 from comity.node.intents.drafting.chosen_versions import resolve_chosen_versions
 from comity.node.intents.drafting.drafts import require_coalitions_available, resolve_output_asset_ids
 from comity.protocol.bodies.contradictions import VersionSlot
-from comity.protocol.bodies.execution import MaterializationRecord
+from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.decision_inputs.vouchers import is_placeholder_owner
 from comity.protocol.serialization.toml_values import format_utc_timestamp
@@ -75,6 +76,8 @@ class InputVersion:
                 continue
             if not member_in and _is_represented_by_placeholder(owner, states):
                 continue
+            if not member_in and _has_waived_upstream(owner, self.records):
+                continue
             if not member_in:
                 coalitions_by_owner[owner] = [core for core in states if not core.is_sole_member]
             elif owning := [core for core in member_in if owner in states[core].owners]:
@@ -95,6 +98,44 @@ def _is_represented_by_placeholder(owner: str, states: Mapping[CoalitionCore, Go
     return owner not in shared_owners and any(
         is_placeholder_owner(name, core.coalition) for core in regions for name in shared_owners
     )
+
+
+def _has_waived_upstream(owner: str, records: Mapping[CoalitionCore, VersionRecord]) -> bool:
+    """Check whether `owner` waived its consent on every path by which its data reached a version.
+
+    A waiver is recorded only in the owner's coalition, so a single-member coalition keeps listing the owner downstream.
+    """
+    listing = [core for core, record in records.items() if _is_owned_by(owner, record)]
+    if not all(core.is_sole_member for core in listing):
+        return False
+    pending = [(core, records[core]) for core in listing]
+    visited = set[bytes]()
+    while pending:
+        core, version = pending.pop()
+        if version.id in visited:
+            continue
+        visited.add(version.id)
+        # A coalition with the owner has the last word on each version that it has a record of.
+        twins = core.coalitions.find_counterpart_records(core, version)
+        if any(_is_owned_by(owner, twin) for other, twin in twins if not other.is_sole_member):
+            return False
+        if any(was_member(other.record_set.chain, owner) for other, _ in twins):
+            continue
+        # Otherwise, the version must have inherited the owner only from inputs that can be traced.
+        intent = core.record_set.get(version.body.intent, Intent)
+        inputs = list(core.record_set.get_all(version.body.inputs, MaterializationRecord))
+        owned = [(core, parent) for parent in inputs if _is_owned_by(owner, parent)]
+        if intent is None or not owned or len(inputs) < len(set(version.body.inputs)):
+            return False
+        groups = (group for group in intent.body.classes if group.asset == version.body.asset)
+        if any(owner in crossing.state.owners for group in groups for crossing in group.crossings):
+            return False
+        pending += owned
+    return True
+
+
+def _is_owned_by(owner: str, version: VersionRecord) -> bool:
+    return version.header.governance is not None and owner in version.header.governance.owners
 
 
 def _iter_other_owners(core: CoalitionCore, state: GovernanceState) -> Iterator[str]:

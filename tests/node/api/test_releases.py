@@ -288,7 +288,7 @@ async def test_recipient_cannot_approve_its_own_release(temp_dir: Path) -> None:
         await submit_record(north, approval)
         assert not (await check_release(north, version_id, INSTITUTE)).allowed
         rows = json.loads(await run_command(north, "release", "list", "--json"))
-        assert [row["state"] for row in rows] == ["waiting"]
+        assert [row["state"] for row in rows] == ["ignored", "waiting"]
         await trio.to_thread.run_sync(run_printed_fix, cause.message, NORTH, 0)
         assert (await check_release(north, version_id, INSTITUTE)).allowed
 
