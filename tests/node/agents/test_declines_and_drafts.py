@@ -274,7 +274,7 @@ def test_renamed_column_is_protected_once_its_source_is_classified(
     entries = {f"*/{name}": 'internal\ncolumn_classes = { personal = ["email"] }'}
     site = clinic.harness.write_policy_files("own", build_policy_toml(entries | ENTRIES), RULES)
     output = clinic.member.run_for_output(
-        "policy", "publish", site / "policy.toml", "--out", site / "next.toml"
+        "policy", "publish", site / "policy.toml", "--out", site / "next.toml", "--accept-loss"
     )
     clinic.member.comity("coalition", "join", site / "next.toml")
     for suffix in "abc":
