@@ -134,7 +134,7 @@ def test_tables_derived_from_a_waived_table_need_no_coalition_with_the_owner(stu
     study = create_shared_study(study_harness, build_policy_toml({f"{NORTH}/released": "open"}))
     study_harness.create_coalition("own", [study.institute], build_policy_toml({f"{INSTITUTE}/**": "open"}))
     study.release()
-    study.north.comity("waive", "--asset", f"{INSTITUTE}/summary")
+    study.north.comity("waive", "--accept-loss", "--asset", f"{INSTITUTE}/summary")
     settle()
     options = study.build_step_options(study.institute)
     for source, output in ((RELEASED, "summary"), ("summary", "s1"), ("s1", "s2"), ("s2", "s3")):
@@ -152,7 +152,7 @@ def test_report_names_waivers_and_certifications(study_harness, tmp_path):
     study = CardStudy(study_harness)
     study.certify()
     study.certify("--revoke")
-    study.bank.comity("waive", "--asset", "lab.example/spending")
+    study.bank.comity("waive", "--accept-loss", "--asset", "lab.example/spending")
     report = tmp_path / "report"
     rows = {row["outcome"]: row for row in create_report(study.bank, report)}
     assert rows["waived"]["asset"] == "lab.example/spending"

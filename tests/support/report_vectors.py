@@ -260,7 +260,7 @@ def _generate_read_reports(directory):
         cards = CardStudy(harness)
         cards.certify()
         cards.certify("--revoke")
-        cards.bank.comity("waive", "--asset", "lab.example/spending")
+        cards.bank.comity("waive", "--accept-loss", "--asset", "lab.example/spending")
         cards.bank.comity("release", "approve", "cards", "--to", "lab.example", status=1)
         report = directory / "grants"
         cards.bank.comity("audit", "--out", report)
