@@ -32,7 +32,7 @@ def _run_comity_exec(stage: DemoState, who: Organization, plan: str, code: str, 
 
 def _read_table_as_board(stage: DemoState, wait_s: int) -> ProcessResult:
     source = f'[inputs.events]\nasset = "{stage.cast.south.member}/{ASSET}"\nfile = "{FILE}"\n'
-    output = '[outputs.out]\nasset = "drafts/events"\nfile = "counted.csv"'
+    output = '[outputs.out]\nasset = "drafts/event_count"\nfile = "counted.csv"'
     return _run_comity_exec(stage, stage.cast.board, source + output, _COUNT_SCRIPT, wait_s)
 
 

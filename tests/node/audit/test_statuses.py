@@ -60,7 +60,12 @@ def test_rows_show_status_stops_and_writing_run(report):
     assert all("2020" < row["epoch_drafted_at"] <= row["at"] for row in rows)
     assert all(("step's own report" in row["own_word"]) == bool(row["stops"]) for row in rows)
     checked = run_comity("verify", folder, "--require", "enforced,whole", "--json").json
-    assert checked["statuses"] == dict.fromkeys(STATUSES, 1) | {"written": 2, "blocked": 2, "discarded": 3}
+    # Only an agent's extract is `served`.
+    assert checked["statuses"] == dict.fromkeys(set(STATUSES) - {"served"}, 1) | {
+        "written": 2,
+        "blocked": 2,
+        "discarded": 3,
+    }
     assert not {event["record"] for event in checked["timeline"]} & {i for row in rows for i in row["stops"]}
 
 
