@@ -35,7 +35,7 @@ from comity.node.signing.context import (
     now,
     qualify_subject,
 )
-from comity.node.signing.known_names import load_known_names
+from comity.node.signing.known_names import extract_names_from_coalition_file
 from comity.protocol.bodies.governance import Credential, NodeCertificate, PublicKey, Revocation
 from comity.protocol.decision_inputs.extracts import build_extract_id
 from comity.protocol.errors import ConfigError
@@ -153,7 +153,7 @@ def sign_credential(
 
 def _require_issuable_classes(signing: SigningContext, member: str, classes: Sequence[str]) -> None:
     """Raise `ConfigError` if the taxonomy reserves one of the authority classes to other members."""
-    known = load_known_names(signing)
+    known = extract_names_from_coalition_file(signing.read_coalition_file())
     for name in classes:
         issuers = known.issuers.get(name) if known is not None else None
         if issuers and member not in issuers:
@@ -476,7 +476,7 @@ def require_allowed_revoker(signing: SigningContext, identity: SigningIdentity, 
     if identity.authority is None:
         return
     # A holder can revoke what it signed, and what was signed under a credential that it delegated.
-    while header.key != identity.signer.key_id:
+    while header.key != identity.signer.key_id and header.authority != identity.authority:
         if header.authority is None:
             raise ConfigError(
                 "This key can't revoke the record, because it neither signed the record nor delegated to the signer."
@@ -484,7 +484,7 @@ def require_allowed_revoker(signing: SigningContext, identity: SigningIdentity, 
             )
         try:
             header = signing.with_coalition(header.coalition).load_record(header.authority.hex()).header
-        except NodeError:
+        except (NodeError, ConfigError):
             # A revocation can be urgent, so sign it even if the delegations can't be checked.
             return
 

@@ -110,7 +110,7 @@ def test_every_phrase_exists_in_each_format_with_placeholders_supplied() -> None
             f"{section}.{name}": text for section in sections for name, text in sections[section].items()
         }
         for key, is_prefix, values in uses:
-            if is_prefix and key in ("out_of_date.", "term.", "value."):
+            if is_prefix and key in ("ignored.", "out_of_date.", "term.", "value."):
                 continue  # Only some of the phrases in these sections are selected by a computed name.
             if key.startswith("workload.") and format_version < WORKLOADS_FORMAT:
                 continue
@@ -120,7 +120,7 @@ def test_every_phrase_exists_in_each_format_with_placeholders_supplied() -> None
                 continue
             if key.startswith(("delivery.", "recipients.", "basis.")) and format_version < DELIVERY_FORMAT:
                 continue
-            if key.startswith("read.") and format_version < READS_FORMAT:
+            if key.startswith(("read.", "grant.", "ignored.")) and format_version < READS_FORMAT:
                 continue
             names = [name for name in phrases if name.startswith(key)] if is_prefix else [key]
             for name in (*names, *({f"{key}_one"} & phrases.keys())):
