@@ -27,6 +27,7 @@ _OPTIONAL_TARGET_WRITERS: Final = re.compile(
 """Writers that return text or bytes instead of writing if they aren't given a target."""
 _BUFFER: Final = re.compile(r"\b(StringIO|BytesIO|BufferOutputStream)\b")
 _UPLOAD_METHODS: Final = {"put", "pipe", "post", "upload"}
+_FILE_COPIERS: Final = {"copy", "copy2", "copyfile", "copytree"}
 _REMOTE_RECEIVER: Final = re.compile(
     r"(?<![a-z])(fs|s3|gcs|sftp|fsspec|s3fs|gcsfs|boto3|requests|httpx|session|client|bucket)(?![a-z])|filesystem",
     re.IGNORECASE,
@@ -52,6 +53,8 @@ def identify_write_call(call: ast.Call, name: str, describe_origin: Callable[[as
     receiver = call.func.value if isinstance(call.func, ast.Attribute) else call.func
     if name == "open":
         return name if _is_opened_for_writing(call) else ""
+    if name in _FILE_COPIERS and isinstance(receiver, ast.Name) and receiver.id == "shutil":
+        return name
     if name in _UPLOAD_METHODS:
         return name if _REMOTE_RECEIVER.search(describe_origin(receiver)) else ""
     if isinstance(receiver, ast.Attribute) and receiver.attr in ("write", "writeStream"):

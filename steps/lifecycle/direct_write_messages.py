@@ -40,6 +40,8 @@ def explain_export_writes(
         f" the call can't send a withheld value, add `{_format_setting(writes, accepted)}` to the asset's entry in the"
         " project's policy file instead."
     )
+    if not output.columns:
+        message += f" If {name} is already such an upload step, declare the exports that it sends as its only inputs."
     return CodedReason("export_unseen", {"asset": output.asset}, message=message)
 
 

@@ -373,10 +373,10 @@ class StepExports:
         return []
 
     def _refuse(self, response: StepResponse, causes: list[CodedReason]) -> None:
+        for cause in causes if response.in_audit_mode else ():
+            report_predicted_refusal(self._client, self._request, cause)
         if causes and (self._replaces_enforced_export or not response.in_audit_mode):
             raise WriteRefused("\n\n".join(cause.message for cause in causes), causes, response)
-        for cause in causes:
-            report_predicted_refusal(self._client, self._request, cause)
 
     def warn_if_location_suggests_export(self, output: PermittedOutput, reason: str) -> None:
         """Warn if an asset's location suggests that it is an export, but the policy doesn't treat it as one.

@@ -487,10 +487,11 @@ def test_sealed_output_with_filter_list_gets_keys_for_second_intent(tmp_path, mo
     rules = NO_NAMES + build_asset_rule(
         "out/sealed", MASKED.format("without_listed(column=days, list=own/list)")
     )
+    entries = {"*/own/opened": ENTRIES["*/own/**"], **ENTRIES}
     with run_study_harness() as harness:
         north = harness.member(NORTH)
         harness.create_coalition(
-            "home", [north], 'sealed = ["health", "released"]\n' + build_policy_toml(ENTRIES), rules
+            "home", [north], 'sealed = ["health", "released"]\n' + build_policy_toml(entries), rules
         )
         back_up_node(north)
         enter_project(north, tmp_path, monkeypatch)

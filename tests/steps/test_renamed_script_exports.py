@@ -135,6 +135,7 @@ def test_rename_does_not_move_an_enforced_export_into_audit_mode(project):
     derive(project, "renamed")
     refuse(send, project, "renamed")
     assert not list(project.folder.glob("*.csv"))
+    assert "moved" in project.list_predicted()
 
 
 @pytest.mark.parametrize("is_renamed", [True, False])
@@ -410,3 +411,16 @@ def test_command_has_no_unrestricted_files_in_the_directory_of_its_export(projec
     command = f'cp {source} "$COMITY_OUTPUT_OUT" && ! grep -r zorb {outbox}'
     run_comity("exec", "--home", project.node.home, "--intent", intent, "--", "sh", "-c", command)
     assert list(pd.read_csv(outbox / "feed.csv")) == ["ward"]
+
+
+def test_upload_step_does_not_copy_a_file_unless_its_inputs_are_exports(project):
+    def upload(*inputs):
+        with project.open_step(inputs=inputs, outputs=["feed_upload"]):
+            shutil.copy(project.folder / "data/people.parquet", project.folder / "sent.parquet")
+
+    write(project, "people")
+    for inputs in ((), ("people",)):
+        with pytest.raises(comity.WriteRefused) as caught:
+            upload(*inputs)
+        assert caught.value.codes == ["export_unseen"]
+    assert not (project.folder / "sent.parquet").exists()
