@@ -56,4 +56,5 @@ def _send_extracts(
 
 
 def _compute_subject(core: BaseCore, owner: str, day: int) -> bytes:
-    return sha256(b"comity extracts" + core.coalition + f"{owner} {day}".encode())
+    # A key with the length of a record ID would have to appear in the signed header.
+    return b"extracts" + sha256(core.coalition + f"{owner} {day}".encode())

@@ -237,7 +237,9 @@ class StepLists:
             obligations = find_current_list_obligations(self._core, earlier)
             for applied in sorted(find_own_lists(self._core, table, obligations, ())):
                 for source, columns in sorted(sources.items()):
-                    if applied.asset not in reached and (not columns or _has_column(columns, applied)):
+                    # The columns of this step's own outputs may not be known yet.
+                    may_have_ids = _has_column(columns, applied) or (not columns and source in self._outputs)
+                    if applied.asset not in reached and may_have_ids:
                         return replace(applied, table=source, is_missing=True, renamed_from=earlier)
         return None
 

@@ -59,6 +59,7 @@ def test_owner_sees_the_key_and_the_extract_only_after_the_query(harness):
     assert (use["kind"], use["steps"], use["without_result"], use["unconfirmed"]) == ("agent", 1, 0, 0)
 
     report = harness.directory / "report"
+    assert study.institute.comity("audit", "--out", report.with_name("own_report"))["complete"]
     north.comity("audit", "--out", report)
     rows = [row for row in read_decision_rows(report) if agent.name in row["requester"]]
     assert {(row["outcome"], row["status"], row["basis"], row["recipient"]) for row in rows} == {

@@ -53,6 +53,8 @@ def test_calls_grow_linearly_with_outputs(
         return original(*arguments)
 
     monkeypatch.setattr(module, function, count_call)
+    # Without a sealed class, the node doesn't look at the outputs at all.
+    monkeypatch.setattr(sealing, "_has_sealed_classes", lambda _: True)
     with run_warehouse_clinic() as node:
         for count in (4, 12):
             calls.append(0)
