@@ -1,4 +1,4 @@
-"""Determines whose approval counts for an authority class, and which roles a group of approvers can fill together.
+"""Determines which roles a group of approvers can fill together.
 
 Spec: docs/spec/policy.md section 8, and docs/spec/decision.md section 2.
 """
@@ -9,18 +9,12 @@ from collections.abc import Iterable
 from typing import Final
 
 from comity.attestation.authority.credentials import CredentialChain
-from comity.protocol.bodies.governance import Taxonomy
 
 ROLE_SETS_MAX: Final = 64
 """The number of alternative assignments of people to roles that are tried.
 
 This covers every assignment of up to seven roles. Leaving one out can only make a request wait for another approver.
 """
-
-
-def is_listed_issuer(taxonomy: Taxonomy, authority_class: str, member: str) -> bool:
-    """Check whether the taxonomy explicitly lists `member` in the `issuers` of a class."""
-    return any(entry.name == authority_class and member in entry.issuers for entry in taxonomy.classes)
 
 
 def list_role_sets(choices: Iterable[tuple[CredentialChain, frozenset[str]]]) -> list[frozenset[str]]:
@@ -32,7 +26,7 @@ def list_role_sets(choices: Iterable[tuple[CredentialChain, frozenset[str]]]) ->
     role_sets = [frozenset[str]()]
     for alternatives in _group_by_person(choices):
         extended = {filled | choice for filled in role_sets for choice in alternatives}
-        role_sets = []
+        role_sets = list[frozenset[str]]()
         for filled in sorted(extended, key=lambda roles: (-len(roles), sorted(roles))):
             if len(role_sets) < ROLE_SETS_MAX and not any(filled <= other for other in role_sets):
                 role_sets.append(filled)

@@ -16,7 +16,7 @@ from typing import Final
 
 from comity.attestation.authority.credentials import CredentialChain
 from comity.attestation.authority.findings import FindingCollector, defer
-from comity.attestation.authority.roles import ROLE_SETS_MAX, is_listed_issuer, list_role_sets
+from comity.attestation.authority.roles import ROLE_SETS_MAX, list_role_sets
 from comity.attestation.evaluation.evaluation_context import EvaluationContext, Governance
 from comity.attestation.evaluation.owners import SourceVersion, was_member
 from comity.attestation.evaluation.reviews import is_person
@@ -27,6 +27,7 @@ from comity.attestation.policy.engine import (
     evaluate_rules,
     expand_class_ancestors,
 )
+from comity.attestation.policy.releases import is_listed_issuer
 from comity.attestation.policy.rules import CompiledRules
 from comity.protocol.bodies.governance import Taxonomy
 from comity.protocol.bodies.outcome import Outcome, OutcomeKind, build_full_extent, combine_outcomes

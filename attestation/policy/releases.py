@@ -9,7 +9,6 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
-from comity.attestation.authority.roles import is_listed_issuer
 from comity.protocol.bodies.governance import Credential, Policy, Release, Taxonomy
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.serialization.identifiers import matches_pattern
@@ -80,6 +79,11 @@ def _find_applicable_releases(policy: Policy, data_class: str, member: str) -> l
     deciding = next((release for release in matching if release.data_class == most_specific), None)
     # A broader release that comes first can't allow the copy, but its approvals are required too.
     return [matching[0], deciding] if deciding is not None else []
+
+
+def is_listed_issuer(taxonomy: Taxonomy, authority_class: str, member: str) -> bool:
+    """Check whether the taxonomy explicitly lists `member` in the `issuers` of a class."""
+    return any(entry.name == authority_class and member in entry.issuers for entry in taxonomy.classes)
 
 
 def is_listed_approver(

@@ -186,7 +186,7 @@ class RecordSet:
         """A predicate for whether this member temporarily distrusts one of its own credentials, because its node was
         restored from a backup. It doesn't affect evaluations.
         """
-        self.report_internal_error: Callable[[SignedRecord, Exception], None] = lambda *_: None
+        self.report_internal_error: Callable[[SignedRecord, Exception], None] = lambda _, __: None
         """A callback for a record that was rejected because reading it raised an unexpected exception."""
         self.ignored: dict[bytes, SignedRecord] = {}
         """The validly signed but malformed records that an earlier release stored, by ID. They have no effect."""

@@ -25,11 +25,16 @@ from comity.attestation.authority.credentials import (
     check_credential_scope,
     verify_credential_chain,
 )
-from comity.attestation.authority.roles import is_listed_issuer, list_role_sets
+from comity.attestation.authority.roles import list_role_sets
 from comity.attestation.evaluation.evaluation_context import Governance
 from comity.attestation.evaluation.owners import find_applicable_transitions, was_member
 from comity.attestation.evaluation.reviews import is_person
-from comity.attestation.policy.releases import EVERYBODY, get_release_terms, requires_per_version_approval
+from comity.attestation.policy.releases import (
+    EVERYBODY,
+    get_release_terms,
+    is_listed_issuer,
+    requires_per_version_approval,
+)
 from comity.attestation.state_machines.invalidation import (
     VersionRecord,
     get_retraction_outcomes,

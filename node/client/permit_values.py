@@ -51,7 +51,7 @@ class FilterListValues:
 
     This is also empty if the list was indexed by Comity 0.8.0 or earlier.
     """
-    has_numbers: bool = False
+    has_numbers: bool = True
     """Whether the list may have IDs that consist only of digits."""
 
 

@@ -110,7 +110,7 @@ def test_two_organization_demo_runs_and_passes_audit(temp_dir: Path) -> None:
         "approval from someone with the data-protection-officer authority class",
         "was given the keys for 1 version under a permit",
         "Level: re-judged",
-        "Rows confirmed by the records: 6 of 6 rows (1 execute, 2 restrict, 1 approved, 1 copied, 1 recipient_changed)",
+        "7 of 7 rows (1 execute, 2 restrict, 1 approved, 1 copied, 1 recipient_changed, 1 key_sent)",
     ):
         assert phrase in result.stdout
     assert find_processes(str(temp_dir)) == []
