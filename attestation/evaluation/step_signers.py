@@ -15,7 +15,7 @@ from itertools import islice, product
 from typing import Final
 
 from comity.attestation.authority.credentials import CredentialChain
-from comity.attestation.authority.findings import FindingCollector, defer
+from comity.attestation.authority.findings import Finding, FindingCollector, defer
 from comity.attestation.authority.roles import ROLE_SETS_MAX, list_role_sets
 from comity.attestation.evaluation.evaluation_context import EvaluationContext, Governance
 from comity.attestation.evaluation.owners import SourceVersion, was_member
@@ -30,7 +30,7 @@ from comity.attestation.policy.engine import (
 from comity.attestation.policy.releases import is_listed_issuer
 from comity.attestation.policy.rules import CompiledRules
 from comity.protocol.bodies.governance import Taxonomy
-from comity.protocol.bodies.outcome import Outcome, OutcomeKind, build_full_extent, combine_outcomes
+from comity.protocol.bodies.outcome import Cause, Outcome, OutcomeKind, build_full_extent, combine_outcomes
 from comity.protocol.decision_inputs.editions import Edition
 
 NOT_A_PERSON: Final = "not_a_person"
@@ -162,5 +162,9 @@ def _explain_deferral(
         elif len(wanted.intersection(chain.classes)) > 1:
             reason = ONE_ROLE
         if reason:
-            notes.add(defer("approval_not_counted", member=chain.links[0].member, reason=reason))
+            # The step is already deferred, and this cause only explains why.
+            cause = Cause(
+                code="approval_not_counted", parameters={"member": chain.links[0].member, "reason": reason}
+            )
+            notes.add(Finding(OutcomeKind.DEFER, cause))
     return notes

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import runpy
 import shutil
 from pathlib import Path
@@ -24,6 +25,7 @@ class CardStudy:
     """The example after the bank has written `cards`, and before anyone has met a condition for reading it."""
 
     def __init__(self, harness, rules=None):
+        self._ticket_minutes = itertools.count(10)
         self.harness = harness
         self.bank = create_query_member(harness, "bank.example")
         self.lab = harness.member("lab.example")
@@ -71,7 +73,8 @@ class CardStudy:
         ticket = self.harness.directory / "ticket.bin"
         signer = ("--key", self.operator.key, "--credential", self.operator.credential)
         run = ("--job", "spending", "--asset", "**", "--out", ticket, "--force")
-        self.lab.comity("ticket", *signer, *run)
+        # Two tickets with the same terms that are signed in the same second are one record.
+        self.lab.comity("ticket", *signer, *run, "--minutes", next(self._ticket_minutes))
         return str(ticket)
 
     def run_script(self, name="spending.py", **variables):
