@@ -2,6 +2,7 @@
 
 import shutil
 import time
+from pathlib import Path
 
 import pytest
 
@@ -38,7 +39,7 @@ ALL = ("--require", "enforced,whole,witnessed")
 
 def list_unmet_requirements(folder, *arguments):
     result = run_comity("verify", folder, *ALL, "--json", *arguments, status=None)
-    if result.json["missing"] or (folder / "summary.html").exists():
+    if result.json["missing"] or Path(folder, "summary.html").exists():
         assert result.status == 1
     else:
         assert result.status == (4 if result.json["unmet"] else 0)
