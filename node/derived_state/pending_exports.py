@@ -18,8 +18,9 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import get_previous_versions
 from comity.node.derived_state.deliveries import find_route
 from comity.node.derived_state.intent_status import get_intent_status
-from comity.protocol.bodies.execution import Intent, MaterializationRecord, OutputPartition
+from comity.protocol.bodies.execution import Intent, MaterializationRecord, Observation, OutputPartition
 from comity.protocol.serialization.identifiers import PRODUCTION
+from comity.protocol.serialization.verified import VerifiedRecord
 
 PENDING_EXPORTS_MAX: Final = 64
 """How many of an export's latest intents are searched. An older one may have to be approved again."""
@@ -90,5 +91,19 @@ def _iter_pending_exports(
                 continue
             slot = (member, asset, item.partition, item.generation)
             is_taken = any(other.record_set.get_committed_version_ids(slot) for other in core.coalitions)
-            if not is_taken and get_intent_status(coalition, intent) not in FINAL_STATUSES:
+            if not is_taken and _depends_on_approval(coalition, intent):
                 yield coalition, route, item
+
+
+def _depends_on_approval(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> bool:
+    """Check whether an export is still waiting, or has an approval that a rerun can use.
+
+    Any other run that failed gives up its number, or its rerun would be recorded below newer versions.
+    """
+    status = get_intent_status(core, intent)
+    if status in FINAL_STATUSES:
+        return False
+    ids = (record.id for record in core.store.find_by_subject(intent.id, "observation"))
+    return status == "deferred" or any(
+        record.body.claim == "approval" for record in core.record_set.get_all(ids, Observation)
+    )

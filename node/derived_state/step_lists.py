@@ -20,6 +20,7 @@ from comity.node.derived_state.applied_lists import (
 from comity.node.derived_state.exports import has_exact_entry, is_export, list_closed_input_assets
 from comity.node.derived_state.filter_lists import (
     find_current_list_obligations,
+    find_latest_list_records,
     get_filter_list_ids,
     list_lists_in_use,
 )
@@ -236,10 +237,16 @@ class StepLists:
         for earlier in sorted(set(unwritten) - self._outputs.keys()):
             obligations = find_current_list_obligations(self._core, earlier)
             for applied in sorted(find_own_lists(self._core, table, obligations, ())):
+                # A list that has never been written excludes nobody yet.
+                is_written = applied.asset in self._outputs or find_latest_list_records(
+                    self._core, applied.asset, PRODUCTION
+                )
+                if applied.asset in reached or not is_written:
+                    continue
                 for source, columns in sorted(sources.items()):
                     # The columns of this step's own outputs may not be known yet.
                     may_have_ids = _has_column(columns, applied) or (not columns and source in self._outputs)
-                    if applied.asset not in reached and may_have_ids:
+                    if may_have_ids:
                         return replace(applied, table=source, is_missing=True, renamed_from=earlier)
         return None
 

@@ -32,6 +32,8 @@ from comity.protocol.bodies.execution import Intent, MaterializationRecord, Part
 from comity.protocol.bodies.governance import AssetRule
 from comity.protocol.decision_inputs.column_classes import compute_column_key
 from comity.protocol.decision_inputs.extracts import get_extract_source
+from comity.protocol.decision_inputs.value_obligations import PSEUDONYM, resolve_obligation_columns
+from comity.protocol.serialization.name_escaping import escape_column_name
 
 RECENT_INTENTS_MAX: Final = 200
 """The number of intents to search for tables that have no record yet, such as one whose refusal prompted the draft."""
@@ -142,7 +144,7 @@ def _inherit_column_labels(
 def _find_lost_classes(
     draft_core: CoalitionCore, asset: str, before: _LabelsByColumn, after: _LabelsByColumn
 ) -> dict[str, list[str]]:
-    """Return the columns that lose each class, except for those that the draft drops or masks instead."""
+    """Return the columns that lose each class, except for those that the draft drops or replaces instead."""
     lost = defaultdict[str, list[str]](list)
     for column, labels in before.items():
         kept = {name for name, _ in after[column]}
@@ -150,13 +152,23 @@ def _find_lost_classes(
         if not names or DROPPED in kept:
             continue
         if not any(
-            AssetProtections.from_rules(bundle.policy.rules, entry, asset, kept).is_masked_or_dropped(column)
+            _is_replaced(AssetProtections.from_rules(bundle.policy.rules, entry, asset, kept), column)
             for bundle in draft_core.policies
             if (entry := bundle.find_asset_rule(asset)) is not None
         ):
             for name in sorted(names):
                 lost[name].append(column)
     return dict(lost)
+
+
+def _is_replaced(protections: AssetProtections, column: str) -> bool:
+    pseudonymized = (
+        escape_column_name(name).casefold()
+        for obligation in protections.obligations
+        if obligation.code == PSEUDONYM
+        for name in resolve_obligation_columns(obligation.parameters)
+    )
+    return protections.is_masked_or_dropped(column) or column.casefold() in pseudonymized
 
 
 def _load_tables(core: CoalitionCore) -> dict[str, _Table]:
