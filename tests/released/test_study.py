@@ -728,7 +728,7 @@ def test_dbt_relations_keep_their_protections_whether_or_not_the_node_is_running
 
 @pytest.mark.parametrize("study", [NINTH], indirect=True)
 def test_suspect_exports_and_recipients_survive_the_upgrade(study: Study) -> None:
-    assert json.loads(Path("study-report/statement.json").read_text())["v"] == 10
+    assert json.loads(Path("study-report/statement.json").read_text())["v"] == 9
     members = [StudyMember(f"{name}.example", study.folder / name) for name in ("clinic", "institute")]
     with run_study_harness() as harness:
         for member in members:

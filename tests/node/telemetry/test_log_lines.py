@@ -84,7 +84,7 @@ def collect_logged_events() -> dict[str, tuple[set[str], set[str]]]:
                 continue
             first = call.args[0]
             names = [first.body, first.orelse] if isinstance(first, ast.IfExp) else [first]
-            fields = {keyword.arg or "**" for keyword in call.keywords} - {"extra"}
+            fields = {keyword.arg or "**" for keyword in call.keywords} - {"extra", "exc_info"}
             for keyword in call.keywords:
                 if keyword.arg == "extra":
                     assert isinstance(keyword.value, ast.Dict)
