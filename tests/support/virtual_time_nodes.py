@@ -158,12 +158,17 @@ async def run_virtual_nodes(
         nursery.cancel_scope.cancel()
 
 
+async def advance_time(seconds: float) -> None:
+    """Advance the virtual clock, running everything that becomes due on the way."""
+    with trio.move_on_after(seconds):
+        await trio.sleep_forever()
+
+
 async def advance_time_until(condition: Callable[[], Any], within_s: float = 120.0) -> None:
     """Advance virtual time until `condition` is true, and fail after `within_s` seconds."""
     with trio.fail_after(within_s):
         while not condition():
-            with trio.move_on_after(0.05):
-                await trio.sleep_forever()
+            await advance_time(0.05)
 
 
 def create_standalone_core(

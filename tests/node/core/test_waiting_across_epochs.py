@@ -1,7 +1,6 @@
 """Tests that a waiting intent stays approvable while the coalition's policies change."""
 
 import pytest
-import trio
 
 from comity.attestation.state_machines import requester
 from memory_coalition import (
@@ -24,7 +23,7 @@ from study_coalitions import (
     run_study_harness,
     wait_until_truthy,
 )
-from virtual_time_nodes import advance_time_until, run_virtual_nodes
+from virtual_time_nodes import advance_time, advance_time_until, run_virtual_nodes
 
 
 @pytest.mark.parametrize("members", [(NORTH,), FOUR_MEMBERS])
@@ -41,14 +40,14 @@ async def test_waiting_intent_can_be_approved_after_many_policy_changes(autojump
         epoch = None
         for number in range(8):
             await advance_time_until(lambda: tracked.status == "deferred", 30)
-            await trio.sleep(2)
+            await advance_time(2)
             policy = build_policy_body(salt=bytes([number]) * 32)
             epoch = build_next_epoch(coalition, START + number, after=epoch, policies=(hash_body(policy),))
             # A node receives an epoch before the policy that the epoch lists.
             for records in ([epoch], [sign_with_own_salt(north.owner, "policy", policy)]):
                 for other in nodes.values():
                     await other.service.call(other.core.admit_records, records)
-                await trio.sleep(0.5)
+                await advance_time(0.5)
             assert tracked.status == "deferred"
             assert not tracked.is_from_earlier_epoch(epoch.id)
         await node.service.call(node.core.publish, [north.approve("operator/dpo", intent)])
@@ -68,7 +67,7 @@ async def test_intent_filed_between_an_epoch_and_its_policy_is_decided_when_the_
         )
         await node.service.call(node.core.submit_intent, intent, ())
         # By now, the next retry is minutes away.
-        await trio.sleep(1_000)
+        await advance_time(1_000)
         await node.service.call(
             node.core.admit_records, [sign_with_own_salt(coalition[NORTH].owner, "policy", policy)]
         )
