@@ -97,7 +97,7 @@ def __getattr__(name: str) -> object:
 
     with explain_import_errors():
         from comity.dagster_bridge.introspection.internals import is_step_process
-        from comity.node.os_utils.garbage_collection import pause_gc
+        from comity.libraries.os_utils.garbage_collection import pause_gc
 
         if is_step_process() and not gc.get_freeze_count():
             # Otherwise, in every step, Comity's imports make the garbage collector scan all of Dagster's objects.

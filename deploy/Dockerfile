@@ -14,6 +14,7 @@ COPY src src
 COPY protocol protocol
 COPY attestation attestation
 COPY gossip gossip
+COPY libraries libraries
 COPY node node
 COPY steps steps
 COPY dagster_bridge dagster_bridge

@@ -23,7 +23,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[1]
 SUPPORT = ROOT / "tests/support"
-PACKAGES = ("protocol", "attestation", "gossip", "node", "steps", "dagster_bridge")
+PACKAGES = ("protocol", "attestation", "gossip", "libraries", "node", "steps", "dagster_bridge")
 FUNCTION_LINES_MAX = 100
 # Modules with these generic names tend to collect unrelated code.
 GENERIC_MODULE_NAMES = frozenset({"common", "helper", "helpers", "misc", "types", "util", "utils"})

@@ -77,7 +77,7 @@ def assert_matches_snapshot(name, lines):
 
 
 def list_classes():
-    """Return every top-level class of the six packages."""
+    """Return every top-level class of the seven packages."""
     names = (module.name for module in pkgutil.walk_packages(comity.__path__, "comity."))
     modules = [importlib.import_module(name) for name in names if not name.endswith("__main__")]
     return {

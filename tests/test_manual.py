@@ -80,7 +80,17 @@ def test_anchors_linked_from_released_versions_exist(page: str) -> None:
 
 @pytest.mark.slow
 def test_code_links_only_to_existing_pages_and_headings() -> None:
-    folders = ("protocol", "attestation", "gossip", "node", "steps", "dagster_bridge", "deploy", "scripts")
+    folders = (
+        "protocol",
+        "attestation",
+        "gossip",
+        "libraries",
+        "node",
+        "steps",
+        "dagster_bridge",
+        "deploy",
+        "scripts",
+    )
     files = [path for folder in folders for path in (ROOT / folder).rglob("*") if path.is_file()]
     addresses = {
         address

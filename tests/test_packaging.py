@@ -29,7 +29,7 @@ from terminal import Terminal
 from transcripts import DocumentedFile, iter_page_steps
 
 ROOT = Path(__file__).resolve().parents[1]
-PACKAGES = ("protocol", "attestation", "gossip", "node", "steps", "dagster_bridge")
+PACKAGES = ("protocol", "attestation", "gossip", "libraries", "node", "steps", "dagster_bridge")
 EXTRAS_ONLY = ("dagster", "hypercorn", "libp2p", "pandas", "pyarrow", "starlette", "trio")
 HELP_FLOORS_MAX = 2.2
 """The half second that help may take, in imports of what draws it, which are 0.2 s of CPU. It is 1.4 of them."""

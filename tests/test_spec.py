@@ -32,7 +32,7 @@ from memory_coalition import INSTITUTE, NORTH
 
 ROOT = Path(__file__).resolve().parents[1]
 SPEC = ROOT / "docs" / "spec"
-PACKAGES = ("protocol", "attestation", "gossip", "node", "steps", "dagster_bridge")
+PACKAGES = ("protocol", "attestation", "gossip", "libraries", "node", "steps", "dagster_bridge")
 
 # One worker reads the code for all of these tests.
 pytestmark = pytest.mark.xdist_group("spec")

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from comity.dagster_bridge.introspection.dbt_declarations import read_asset_declarations
 from comity.dagster_bridge.introspection.export_detection import ExportHints
 from comity.dagster_bridge.introspection.internals import StepExecutionContext
+from comity.libraries.sql_tracing.dbt_declaration_schemas import DbtDeclarationsRequest
 from comity.node.client import NodeClient
-from comity.node.client.dbt_declaration_schemas import DbtDeclarationsRequest
 from comity.protocol.serialization.name_escaping import escape_asset_name
 
 

@@ -19,10 +19,10 @@ from comity.dagster_bridge.introspection.internals import (
     is_step_process,
 )
 from comity.dagster_bridge.introspection.step_facts import get_asset_metadata, get_step_asset_id
+from comity.libraries.os_utils.garbage_collection import tune_gc_for_dbt
 from comity.node.client import (
     StepResponse,
 )
-from comity.node.os_utils.garbage_collection import tune_gc_for_dbt
 from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.dbt.step_models import DbtModels
 from comity.steps.dbt.step_plan import format_skip_reason

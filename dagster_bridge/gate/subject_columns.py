@@ -31,7 +31,7 @@ from comity.steps.lifecycle.errors import WriteRefused
 from comity.steps.tables.formats import build_unwritable_error, is_spark_class, is_spark_frame_class
 
 if TYPE_CHECKING:
-    from comity.node.data_subjects.subject_index import SubjectSet
+    from comity.libraries.data_subjects.subject_index import SubjectSet
 
 
 def require_indexable_subjects(

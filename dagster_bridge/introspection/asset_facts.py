@@ -311,7 +311,7 @@ def get_subject_column(metadata: Mapping[str, Any]) -> str:
     entry = metadata.get(SUBJECT)
     manifest = getattr(metadata.get(DBT_MANIFEST), "manifest", None)
     if entry is None and manifest is not None:
-        from comity.node.sql_tracing.dbt_manifest import get_dbt_subject_column
+        from comity.libraries.sql_tracing.dbt_manifest import get_dbt_subject_column
 
         entry = get_dbt_subject_column(manifest, str(metadata.get(DBT_ID)))
     if entry is None:

@@ -33,7 +33,7 @@ def may_retain_older_rows(metadata: Mapping[str, Any]) -> bool:
     manifest = getattr(metadata.get(DBT_MANIFEST), "manifest", None)
     if manifest is None or DBT_ID not in metadata:
         return False
-    from comity.node.sql_tracing.dbt_manifest import may_retain_older_rows
+    from comity.libraries.sql_tracing.dbt_manifest import may_retain_older_rows
 
     return may_retain_older_rows(manifest, str(metadata[DBT_ID]))
 
@@ -43,7 +43,7 @@ def is_traced_from_sql(metadata: Mapping[str, Any]) -> bool:
     manifest = getattr(metadata.get(DBT_MANIFEST), "manifest", None)
     if manifest is None or DBT_ID not in metadata:
         return False
-    from comity.node.sql_tracing.dbt_manifest import read_dbt_columns
+    from comity.libraries.sql_tracing.dbt_manifest import read_dbt_columns
 
     return read_dbt_columns(manifest, str(metadata[DBT_ID])).is_traced
 
@@ -53,7 +53,7 @@ def hash_dbt_model_code(metadata: Mapping[str, Any]) -> str:
     manifest = getattr(metadata.get(DBT_MANIFEST), "manifest", None)
     if manifest is None or DBT_ID not in metadata or metadata.keys() & {COLUMN_LINEAGE, _DBT_CLOUD_PROJECT}:
         return ""
-    from comity.node.sql_tracing.dbt_manifest import hash_model_code
+    from comity.libraries.sql_tracing.dbt_manifest import hash_model_code
 
     return hash_model_code(manifest, str(metadata[DBT_ID]))
 
@@ -77,7 +77,7 @@ def build_column_annotations(metadata: Mapping[str, Any]) -> list[ColumnAnnotati
     inputs: Mapping[str, dict[str, list[str]]] = {}
     manifest = getattr(metadata.get(DBT_MANIFEST), "manifest", None)
     if manifest is not None and DBT_ID in metadata:
-        from comity.node.sql_tracing.dbt_manifest import read_dbt_columns
+        from comity.libraries.sql_tracing.dbt_manifest import read_dbt_columns
 
         traced = read_dbt_columns(
             manifest, str(metadata[DBT_ID]), is_checked=_DBT_CLOUD_PROJECT not in metadata

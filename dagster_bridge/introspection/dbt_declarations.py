@@ -8,9 +8,9 @@ import dagster as dg
 
 from comity.dagster_bridge.introspection.column_facts import DBT_ID
 from comity.dagster_bridge.introspection.export_detection import get_dbt_manifest
-from comity.node.client.dbt_declaration_schemas import DbtDeclaration
-from comity.node.sql_tracing.dbt_declarations import read_dbt_declarations
-from comity.node.sql_tracing.dbt_manifest import compute_default_asset_name
+from comity.libraries.sql_tracing.dbt_declaration_schemas import DbtDeclaration
+from comity.libraries.sql_tracing.dbt_declarations import read_dbt_declarations
+from comity.libraries.sql_tracing.dbt_manifest import compute_default_asset_name
 from comity.protocol.serialization.name_escaping import escape_asset_name
 
 _TRANSLATOR: Final = "dagster_dbt/dagster_dbt_translator"

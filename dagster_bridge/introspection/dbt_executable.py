@@ -12,7 +12,7 @@ from typing import Final
 
 import dagster as dg
 
-from comity.node.sql_tracing.dbt_environment import DBT_PACKAGES
+from comity.libraries.sql_tracing.dbt_environment import DBT_PACKAGES
 
 VERSION_TIMEOUT_S: Final = 10.0
 """How long to wait for an unrecognized executable to print its version. A wrapper around dbt 1 takes a few seconds."""

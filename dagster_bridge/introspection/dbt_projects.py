@@ -12,7 +12,7 @@ from comity.dagster_bridge.introspection.asset_facts import get_asset_id
 from comity.dagster_bridge.introspection.export_detection import get_dbt_node
 from comity.dagster_bridge.introspection.internals import StepExecutionContext, iter_executable_assets
 from comity.dagster_bridge.introspection.resources import open_resource
-from comity.node.sql_tracing.dbt_environment import read_dbt_setting
+from comity.libraries.sql_tracing.dbt_environment import read_dbt_setting
 from comity.steps.dbt.live_tables import ModelAsset
 
 _DBT_PROJECT: Final = "dagster_dbt/project"

@@ -17,7 +17,7 @@ def read_asset_description(node: Any) -> AssetDescription:
     text: str = (node.description or "").partition(_RAW_SQL_HEADING)[0].strip()
     columns = {column.name: column.description or "" for column in get_schema_columns(node.metadata)}
     if (manifest := getattr(node.metadata.get(DBT_MANIFEST), "manifest", None)) is not None:
-        from comity.node.sql_tracing.dbt_manifest import unquote_column
+        from comity.libraries.sql_tracing.dbt_manifest import unquote_column
 
         columns = {unquote_column(name): description for name, description in columns.items()}
         if model := manifest["nodes"].get(str(node.metadata.get(DBT_ID))):

@@ -12,7 +12,7 @@ import dagster as dg
 from comity.dagster_bridge.introspection.asset_facts import get_asset_id_from_graph
 from comity.dagster_bridge.introspection.column_facts import DBT_ID, DBT_MANIFEST
 from comity.dagster_bridge.introspection.internals import StepExecutionContext, iter_executable_assets
-from comity.node.client.export_detection import (
+from comity.libraries.export_detection import (
     detect_export,
     find_remote_io_managers,
     get_dbt_folder,

@@ -29,8 +29,8 @@ from comity.dagster_bridge.introspection.export_detection import (
 )
 from comity.dagster_bridge.introspection.internals import get_op_function, iter_executable_assets
 from comity.dagster_bridge.introspection.return_types import parse_function
-from comity.node.client.export_detection import ProjectAsset, get_dbt_folder, get_dbt_package, get_dbt_schema
-from comity.node.sql_tracing.dbt_exposures import find_dbt_exposures
+from comity.libraries.export_detection import ProjectAsset, get_dbt_folder, get_dbt_package, get_dbt_schema
+from comity.libraries.sql_tracing.dbt_exposures import find_dbt_exposures
 from comity.steps.dbt.discovery import (
     extract_sql_identifiers,
     has_no_query,

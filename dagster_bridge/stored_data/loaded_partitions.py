@@ -52,7 +52,7 @@ from comity.steps.stored_data.partitions import (
 from comity.steps.tables.formats import UnhashableError, build_unwritable_error
 
 if TYPE_CHECKING:
-    from comity.node.data_subjects.subject_index import SubjectSet
+    from comity.libraries.data_subjects.subject_index import SubjectSet
     from comity.steps.lakes.snapshot import LakeSnapshot
     from comity.steps.tables.table_inspection import InspectedTable
 

@@ -20,6 +20,7 @@ import msgspec
 import structlog
 import trio
 
+from comity.libraries.os_utils.landlock import NO_LANDLOCK_HINT, NO_LANDLOCK_PROBLEM, get_landlock_version
 from comity.node.agents.call_queue import AgentCallQueue
 from comity.node.agents.private_paths import list_private_paths
 from comity.node.client.connections import HOME_VARIABLE, WORKER_VARIABLES
@@ -36,7 +37,6 @@ from comity.node.client.runner_pipe import (
 )
 from comity.node.node_dir.config import Config, is_database_url
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.os_utils.landlock import NO_LANDLOCK_HINT, NO_LANDLOCK_PROBLEM, get_landlock_version
 from comity.protocol.errors import ConfigError
 
 RUNNERS_MAX: Final = 8

@@ -17,6 +17,7 @@ import structlog
 import trio
 from starlette.responses import Response
 
+from comity.libraries.sql_tracing.dbt_declaration_schemas import DbtDeclarationsRequest
 from comity.node.access_checks.sending import (
     check_step_start,
     predict_inspection_refusal,
@@ -42,7 +43,6 @@ from comity.node.client.column_schemas import (
     ContactColumns,
 )
 from comity.node.client.command_schemas import ExplainResponse, PartnerAsset
-from comity.node.client.dbt_declaration_schemas import DbtDeclarationsRequest
 from comity.node.client.export_schemas import DirectWriteRequest, DirectWriteResponse, ReturnedColumns
 from comity.node.client.governance_schemas import (
     DeletionRequest,

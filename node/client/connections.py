@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Final, Protocol
 from urllib.parse import urlsplit
 
+from comity.libraries.os_utils.process_lock import is_node_process_running
 from comity.node.client.node_errors import (
     ConnectTimeoutError,
     NodeCertificateError,
@@ -29,7 +30,6 @@ from comity.node.client.node_errors import (
     NodeTimeoutError,
     NodeUnreachableError,
 )
-from comity.node.os_utils.process_lock import is_node_process_running
 from comity.protocol.errors import ConfigError
 
 NODE_VARIABLE: Final = "COMITY_NODE"

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, TypeVar
 
 import msgspec
 
+from comity.libraries.os_utils.process_lock import format_stop_instructions
 from comity.node.client.coalition_choice import COALITION_HEADER
 from comity.node.client.connections import (
     NODE_VARIABLE,
@@ -46,11 +47,11 @@ from comity.node.client.node_errors import (
     parse_error_response,
 )
 from comity.node.client.platform_tokens import FILE_PREFIX, is_awaiting_renewal, resolve_token
-from comity.node.os_utils.process_lock import format_stop_instructions
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import BUNDLE_BYTES_MAX, INT_MAX
 
 if TYPE_CHECKING:
+    from comity.libraries.sql_tracing.dbt_declaration_schemas import DbtDeclarationsRequest
     from comity.node.client.bundle_schemas import VersionBundle
     from comity.node.client.code_schemas import AssetCodeDetails, CodeRequest, CodeStatement
     from comity.node.client.column_schemas import (
@@ -67,7 +68,6 @@ if TYPE_CHECKING:
         WithdrawalRequest,
         WithdrawalResponse,
     )
-    from comity.node.client.dbt_declaration_schemas import DbtDeclarationsRequest
     from comity.node.client.delivery_schemas import (
         DeliveryRequest,
         DeliveryResponse,

@@ -11,10 +11,6 @@ from typing import Final
 
 from comity.protocol.decision_inputs.masked_columns import MaskedColumn, UpstreamMasking
 
-LIST_HASH_BYTES: Final = 16
-"""The size of the hash of one filter list entry."""
-LIST_ENTRIES_MAX: Final = 2_000_000
-"""The maximum number of entries in a filter list. The node and the step both keep the whole list in memory."""
 VALUES_BYTES_MAX: Final = 256 * 1_048_576
 """The maximum size of the node's response. It fits three lists of the maximum length in base64, with two spellings of
 each entry.

@@ -108,7 +108,7 @@ def _get_github_token(audience: str) -> str:
 
 
 def _fetch_github_token(url: str, secret: str) -> tuple[str, float]:
-    from comity.node.os_utils.outgoing_http import send_http_request
+    from comity.libraries.os_utils.outgoing_http import send_http_request
 
     try:
         status, data = send_http_request(

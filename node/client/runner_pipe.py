@@ -22,6 +22,7 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
+from comity.libraries.os_utils.memory_folder import prepare_memory_folder
 from comity.node.client.pool_schemas import OfferRequest
 from comity.node.client.result_preview_schemas import ResultPreviewJob, ResultPreviewSection
 from comity.node.client.share_schemas import CheckedFile
@@ -33,7 +34,6 @@ from comity.node.client.step_schemas import (
     StepRequest,
     StepResponse,
 )
-from comity.node.os_utils.memory_folder import prepare_memory_folder
 from comity.protocol.errors import ComityError
 from comity.protocol.pooling.files import AggregatesFile
 from comity.protocol.pooling.terms import TableTerms

@@ -16,7 +16,9 @@ from typing import Final
 
 import msgspec
 
-from comity.node.client.export_detection import ProjectAsset
+from comity.libraries.export_detection import ProjectAsset
+from comity.libraries.sql_tracing.dbt_manifest import DbtTable
+from comity.libraries.sql_tracing.selected_columns import find_selected_columns
 from comity.node.client.misspellings import is_misspelling
 from comity.node.coalition.export_settings import CLASS_PREFIX
 from comity.node.coalition.governance_files import PolicySource
@@ -25,8 +27,6 @@ from comity.node.coalition.policy_entry_index import PolicyEntryIndex
 from comity.node.coalition.policy_file_keys import AssetEntry, PolicyFile
 from comity.node.coalition.warnings import FileWarning, build_key_warning
 from comity.node.derived_state.export_entries import has_wildcard
-from comity.node.sql_tracing.dbt_manifest import DbtTable
-from comity.node.sql_tracing.selected_columns import find_selected_columns
 from comity.protocol.decision_inputs.column_classes import WILDCARD, split_into_words
 from comity.protocol.serialization.name_escaping import escape_asset_name
 from comity.protocol.serialization.toml_document import KeyPath

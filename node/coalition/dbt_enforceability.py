@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from comity.attestation.policy.masking_lint import list_obligation_columns
-from comity.node.coalition.protections import DROPPED, get_column_classes
-from comity.node.sql_tracing.dbt_dialects import DIALECTS
-from comity.node.sql_tracing.dbt_manifest import DbtTable
-from comity.node.sql_tracing.dbt_support import (
+from comity.libraries.sql_tracing.dbt_dialects import DIALECTS
+from comity.libraries.sql_tracing.dbt_manifest import DbtTable
+from comity.libraries.sql_tracing.dbt_support import (
     ModelSettings,
     explain_unrestrictable_model,
     explain_unsupported_column,
@@ -16,6 +15,7 @@ from comity.node.sql_tracing.dbt_support import (
     explain_withheld_key,
     uses_python,
 )
+from comity.node.coalition.protections import DROPPED, get_column_classes
 from comity.protocol.bodies.governance import AssetRule
 from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.decision_inputs.column_classes import (

@@ -5,14 +5,14 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator, Mapping
 
+from comity.libraries.sql_tracing.dbt_exposures import describe_outside_exposure
+from comity.libraries.sql_tracing.dbt_manifest import DbtTable
 from comity.node.coalition.export_neighbors import find_export_neighbors
 from comity.node.coalition.governance_files import PolicySource
 from comity.node.coalition.personal_column_names import detect_personal_columns
 from comity.node.coalition.policy_entry_index import PolicyEntryIndex
 from comity.node.coalition.warnings import FileWarning, build_file_warning
 from comity.node.derived_state.export_entries import EXCEPTION, is_explicit_export_decision, is_export_entry
-from comity.node.sql_tracing.dbt_exposures import describe_outside_exposure
-from comity.node.sql_tracing.dbt_manifest import DbtTable
 from comity.protocol.bodies.governance import AssetRule
 from comity.protocol.serialization.name_escaping import unescape_asset_names
 from comity.protocol.serialization.toml_values import quote_toml_string

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from comity.attestation.policy.releases import is_class_within
+from comity.libraries.sql_tracing.dbt_declaration_schemas import DbtDeclaration
 from comity.node.client.class_names import find_similar_class
-from comity.node.client.dbt_declaration_schemas import DbtDeclaration
 from comity.node.coalition.cedar_patterns import build_entry_condition
 from comity.node.coalition.policy_entry_index import PolicyEntryIndex
 from comity.node.derived_state.export_entries import has_wildcard, is_retired

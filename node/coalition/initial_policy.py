@@ -22,7 +22,7 @@ from textwrap import fill
 from typing import Any, Final
 
 from comity.attestation.policy.lint import collect_names_in_rules
-from comity.node.client.export_detection import (
+from comity.libraries.export_detection import (
     ProjectAsset,
     find_direct_writers,
     find_remote_io_managers,

@@ -16,10 +16,10 @@ from typing import Annotated, Final, Literal, TypeAlias, TypeVar
 import msgspec
 
 from comity.attestation.authority.signing import Signer, verify_signature
+from comity.libraries.os_utils.process_lock import LOCK_FILE, is_node_process_running
 from comity.node.coalition.cards import Card, format_card, parse_card
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.private_files import read_file, write_file
-from comity.node.os_utils.process_lock import LOCK_FILE, is_node_process_running
 from comity.protocol.bodies.governance import Member
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.errors import ConfigError

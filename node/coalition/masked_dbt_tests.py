@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from comity.libraries.sql_tracing.dbt_manifest import DbtTable, unquote_column
 from comity.node.coalition.dbt_enforceability import list_target_columns
-from comity.node.sql_tracing.dbt_manifest import DbtTable, unquote_column
 from comity.protocol.bodies.governance import AssetRule
 from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.decision_inputs.value_obligations import FIXED

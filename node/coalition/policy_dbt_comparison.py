@@ -26,7 +26,10 @@ from comity.attestation.policy.count_lint import (
 from comity.attestation.policy.masking_lint import list_obligation_columns
 from comity.attestation.policy.satisfiability import is_satisfiable_for_assets
 from comity.attestation.policy.vocabulary import PolicyNames
-from comity.node.client.dbt_declaration_schemas import DbtDeclaration
+from comity.libraries.sql_tracing.dbt_declaration_schemas import DbtDeclaration
+from comity.libraries.sql_tracing.dbt_declarations import read_dbt_declarations
+from comity.libraries.sql_tracing.dbt_exposures import find_dbt_exposures
+from comity.libraries.sql_tracing.dbt_manifest import DbtComityMeta, DbtTable, list_dbt_tables
 from comity.node.coalition.dbt_enforceability import can_count_individuals, list_enforcement_problems
 from comity.node.coalition.governance_files import PolicySource
 from comity.node.coalition.ineffective_declarations import (
@@ -38,9 +41,6 @@ from comity.node.coalition.masked_dbt_tests import ColumnTest, find_masked_tests
 from comity.node.coalition.policy_entry_index import PolicyEntryIndex
 from comity.node.coalition.warnings import FileWarning, build_key_warning
 from comity.node.node_dir.private_files import read_file
-from comity.node.sql_tracing.dbt_declarations import read_dbt_declarations
-from comity.node.sql_tracing.dbt_exposures import find_dbt_exposures
-from comity.node.sql_tracing.dbt_manifest import DbtComityMeta, DbtTable, list_dbt_tables
 from comity.protocol.bodies.governance import AssetRule, Policy
 from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.decision_inputs.value_obligations import PSEUDONYM

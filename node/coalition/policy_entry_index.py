@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from comity.node.sql_tracing.dbt_manifest import DbtTable
+from comity.libraries.sql_tracing.dbt_manifest import DbtTable
 from comity.protocol.bodies.governance import AssetRule
 from comity.protocol.serialization.identifiers import matches_pattern
 from comity.protocol.serialization.name_escaping import AssetName, has_member_prefix

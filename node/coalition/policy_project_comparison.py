@@ -11,7 +11,8 @@ from difflib import SequenceMatcher
 from functools import cached_property
 
 from comity.attestation.policy.exports import get_export_settings
-from comity.node.client.export_detection import ProjectAsset, detect_export
+from comity.libraries.export_detection import ProjectAsset, detect_export
+from comity.libraries.sql_tracing.dbt_exposures import describe_outside_exposure
 from comity.node.client.problems import format_truncated_list
 from comity.node.coalition.export_neighbors import find_export_neighbors
 from comity.node.coalition.exposed_models import check_exposed_model
@@ -26,7 +27,6 @@ from comity.node.derived_state.export_entries import (
     is_internal_wildcard,
     is_retired,
 )
-from comity.node.sql_tracing.dbt_exposures import describe_outside_exposure
 from comity.protocol.bodies.governance import AssetRule
 from comity.protocol.decision_inputs.column_classes import (
     PERSONAL,

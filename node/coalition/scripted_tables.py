@@ -13,7 +13,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from comity.node.client.export_detection import ProjectAsset
+from comity.libraries.export_detection import ProjectAsset
 from comity.node.client.write_call_patterns import (
     UPLOAD_PREFIXES,
     WRITTEN_OUTPUTS,

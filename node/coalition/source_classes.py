@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 
+from comity.libraries.sql_tracing.dbt_declaration_schemas import DbtDeclaration
 from comity.node.client.class_names import find_similar_class
-from comity.node.client.dbt_declaration_schemas import DbtDeclaration
 from comity.node.client.export_schemas import OUTGOING
 from comity.node.coalition.ineffective_declarations import DeclarationChecker, list_ruled_classes
 from comity.protocol.bodies.governance import Policy

@@ -9,12 +9,12 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from graphlib import CycleError, TopologicalSorter
 from typing import TYPE_CHECKING
 
+from comity.libraries.sql_tracing.columns import ALL_COLUMNS
+from comity.libraries.sql_tracing.dbt_manifest import DbtTable
 from comity.node.client.column_schemas import describe_values
 from comity.node.client.problems import format_truncated_list
 from comity.node.coalition.personal_column_names import detect_personal_columns
 from comity.node.coalition.policy_entry_index import PolicyEntryIndex
-from comity.node.sql_tracing.columns import ALL_COLUMNS
-from comity.node.sql_tracing.dbt_manifest import DbtTable
 from comity.protocol.bodies.governance import AssetRule, Policy
 from comity.protocol.decision_inputs.column_classes import (
     PLAIN,

@@ -53,6 +53,7 @@ from comity.attestation.state_machines.voter import (
     Voter,
     VoteRequestArrived,
 )
+from comity.libraries.os_utils.garbage_collection import pause_gc
 from comity.node.client.audit_mode_file import AuditModePatterns
 from comity.node.client.share_schemas import Share
 from comity.node.client.step_schemas import RefusalRequest
@@ -91,7 +92,6 @@ from comity.node.core.voucher_state import (
     load_stored_vouchers,
     send_vouchers,
 )
-from comity.node.os_utils.garbage_collection import pause_gc
 from comity.node.store.head_names import is_production_head
 from comity.node.store.queries import Store, find_subject_records_per_member
 from comity.node.store.rows import Head, compute_launch_subject, compute_slot_subject

@@ -32,10 +32,10 @@ from comity.attestation.logs.notes import (
     parse_verifier,
 )
 from comity.attestation.logs.witness import AddCheckpointRequest
+from comity.libraries.os_utils.outgoing_http import HttpRoute, build_http_route, shut_down_sockets
 from comity.node.core.core import CoalitionCore
 from comity.node.core.own_log import WitnessReply
 from comity.node.core.witnessing import RESPONSE_TIMEOUT_S
-from comity.node.os_utils.outgoing_http import HttpRoute, build_http_route, shut_down_sockets
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import NOTE_BYTES_MAX
 from comity.protocol.serialization.identifiers import sha256

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from comity.attestation.policy.releases import is_class_within
-from comity.node.client.export_detection import detect_export
+from comity.libraries.export_detection import detect_export
 from comity.node.client.export_schemas import OUTGOING
 from comity.protocol.bodies.governance import AssetRule
 from comity.protocol.serialization.name_escaping import AssetName

@@ -18,7 +18,7 @@ from comity.attestation.evaluation.evaluation_context import Governance
 from comity.attestation.evaluation.inherited_classes import unpack_column_classes
 from comity.attestation.policy.exports import get_export_settings
 from comity.attestation.policy.releases import is_class_within
-from comity.node.client.export_detection import detect_export
+from comity.libraries.export_detection import detect_export
 from comity.node.client.export_schemas import EXPORT_KINDS, OUTGOING, REVIEW_COMMAND, ExportKind, ExportTerms
 from comity.node.client.flag_names import is_contact_flag_name
 from comity.node.client.step_schemas import PermittedOutput

@@ -18,8 +18,8 @@ from typing import Any, Final, Literal
 
 import msgspec
 
-from comity.node.client.dbt_declaration_schemas import DbtDeclaration
-from comity.node.client.export_detection import ProjectAsset
+from comity.libraries.export_detection import ProjectAsset
+from comity.libraries.sql_tracing.dbt_declaration_schemas import DbtDeclaration
 from comity.node.dev.folder import OUTSIDE_DOMAIN, PURPOSE, DevFolder
 from comity.node.dev.lifeline import build_lifeline_command
 from comity.node.dev.processes import (

@@ -16,7 +16,7 @@ _REQUIRED_PACKAGES: Final = ("dbt_common", "pandas", "pyarrow", "sqlglot")
 
 def find_dbt_project(path: Path | None = None) -> Path | None:
     """Return the dbt project in `path`, if it has one. The default is dbt's variable, or the current directory."""
-    from comity.node.sql_tracing.dbt_environment import read_dbt_setting
+    from comity.libraries.sql_tracing.dbt_environment import read_dbt_setting
 
     folder = path or Path(read_dbt_setting("PROJECT_DIR"))
     folder = folder.parent if folder.name == PROJECT_FILE else folder
@@ -27,7 +27,7 @@ def load_dbt_function(name: str) -> Callable[..., Any]:
     """Load an entry point of `steps/dbt_command/`, or raise `ConfigError` if the `dbt` extra isn't installed."""
     from importlib.metadata import entry_points
 
-    from comity.node.sql_tracing.dbt_environment import WHEEL_OPTION, reject_dbt_2
+    from comity.libraries.sql_tracing.dbt_environment import WHEEL_OPTION, reject_dbt_2
 
     entries = list(entry_points(group=ENTRY_POINT_GROUP, name=name))
     if not entries or not all(map(find_spec, _REQUIRED_PACKAGES)):

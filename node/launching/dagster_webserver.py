@@ -18,8 +18,8 @@ from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
+from comity.libraries.os_utils.outgoing_http import build_http_route
 from comity.node.launching.ticket_tags import TICKET_TAG, build_ticket_tags
-from comity.node.os_utils.outgoing_http import build_http_route
 from comity.protocol.errors import ComityError, ConfigError
 from comity.protocol.serialization.name_escaping import split_asset_name
 

@@ -17,8 +17,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from comity.libraries.os_utils.process_lock import acquire_process_lock, is_node_process_running
 from comity.node.client.local_node import POLL_INTERVAL_S, find_local_node_by_directory, is_listening
-from comity.node.os_utils.process_lock import acquire_process_lock, is_node_process_running
 from comity.protocol.errors import ComityError, ConfigError
 
 IDLE_S: Final = 600.0

@@ -17,6 +17,12 @@ from pathlib import Path
 from typing import Any, Final
 
 from comity.attestation.policy.engine import check_cedar_version
+from comity.libraries.os_utils.landlock import (
+    LANDLOCK_SIGNALS_VERSION,
+    NO_LANDLOCK_HINT,
+    NO_LANDLOCK_PROBLEM,
+    get_landlock_version,
+)
 from comity.node.client.expiry_schemas import FREE_BYTES_MIN, FREE_BYTES_WARN
 from comity.node.coalition.epoch_signing import decode_epoch
 from comity.node.maintenance.doctor_findings import (
@@ -31,12 +37,6 @@ from comity.node.maintenance.service_unit import SYSTEM_UNITS, find_linked_units
 from comity.node.messages.escaping import quote_for_shell
 from comity.node.node_dir.address import find_bind_problem, split_host_port
 from comity.node.node_dir.metrics_token import find_metrics_token_problem
-from comity.node.os_utils.landlock import (
-    LANDLOCK_SIGNALS_VERSION,
-    NO_LANDLOCK_HINT,
-    NO_LANDLOCK_PROBLEM,
-    get_landlock_version,
-)
 from comity.protocol.limits import VOTE_REQUEST_AHEAD_S
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 

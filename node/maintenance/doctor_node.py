@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
 
 from comity.attestation.authority.signing import compute_key_id
+from comity.libraries.os_utils.process_lock import is_node_process_running
 from comity.node.client import NodeClient, NodeError, NodeNotRunningError
 from comity.node.client.export_responses import ExportsResponse
 from comity.node.client.governance_schemas import DecisionTrialRequest, DraftPolicies
@@ -32,7 +33,6 @@ from comity.node.maintenance.doctor_findings import (
 from comity.node.maintenance.doctor_machine import is_store_reverted, read_latest_epoch
 from comity.node.messages.escaping import quote_for_shell
 from comity.node.node_dir.node_directory import NODE_KEY
-from comity.node.os_utils.process_lock import is_node_process_running
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import INT_MAX
 from comity.protocol.serialization.identifiers import PRODUCTION, sha256

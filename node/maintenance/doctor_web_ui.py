@@ -10,6 +10,7 @@ from http import HTTPStatus
 from typing import Any, Final, cast
 from urllib.parse import urlsplit
 
+from comity.libraries.os_utils.outgoing_http import build_http_route
 from comity.node.maintenance.doctor_findings import (
     DoctorContext,
     DoctorFinding,
@@ -20,7 +21,6 @@ from comity.node.maintenance.doctor_findings import (
 )
 from comity.node.node_dir.address import is_network_address
 from comity.node.node_dir.oidc_client import OidcProvider, ProviderError
-from comity.node.os_utils.outgoing_http import build_http_route
 from comity.protocol.errors import ConfigError
 
 TIMEOUT_S: Final = 5.0

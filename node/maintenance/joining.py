@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from comity.attestation.bundles.roots import require_fingerprint
+from comity.libraries.os_utils.process_lock import is_node_process_running
 from comity.node.client import NodeClient, NodeError, NodeNotRunningError
 from comity.node.coalition.asset_coverage import load_coverage, write_coverage_file
 from comity.node.coalition.cards import read_card, write_card
@@ -25,7 +26,6 @@ from comity.node.coalition.next_epoch_drafts import update_card_key
 from comity.node.maintenance.coalition_file_sync import save_coalition
 from comity.node.messages.escaping import quote_for_shell
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.os_utils.process_lock import is_node_process_running
 from comity.node.signing.context import SigningContext, now
 from comity.protocol.errors import ConfigError, VerificationError
 

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from comity.libraries.os_utils.process_lock import is_node_process_running
 from comity.node.coalition.cards import CARD_BYTES_MAX, read_card
 from comity.node.node_dir.address import (
     find_bind_problem,
@@ -16,7 +17,6 @@ from comity.node.node_dir.address import (
 from comity.node.node_dir.config import CONFIG_BYTES_MAX, Config, read_config
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.private_files import read_toml, write_file
-from comity.node.os_utils.process_lock import is_node_process_running
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.toml_document import set_toml_value
 from comity.protocol.serialization.toml_values import format_toml_value

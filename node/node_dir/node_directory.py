@@ -14,10 +14,10 @@ from typing import Any, Final
 
 import msgspec
 
+from comity.libraries.os_utils.process_lock import LOCK_FILE
 from comity.node.client.audit_mode_file import AUDIT_MODE_FILE, AuditModePatterns
 from comity.node.messages.escaping import quote_for_shell
 from comity.node.node_dir.private_files import InsecurePermissionsError, write_file
-from comity.node.os_utils.process_lock import LOCK_FILE
 from comity.protocol.errors import ComityError, ConfigError
 
 HOME_VARIABLE: Final = "COMITY_HOME"

@@ -16,10 +16,10 @@ from urllib.parse import quote, urlencode, urlsplit
 
 import msgspec
 
+from comity.libraries.os_utils.outgoing_http import send_http_request
 from comity.node.node_dir.address import validate_webhook_url
 from comity.node.node_dir.config import GOOGLE_ISSUER, Config
 from comity.node.node_dir.secret_files import read_bearer_token
-from comity.node.os_utils.outgoing_http import send_http_request
 from comity.protocol.errors import ComityError, ConfigError
 
 T = TypeVar("T")

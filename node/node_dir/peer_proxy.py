@@ -17,15 +17,15 @@ from comity.gossip.http_proxy import (
     connect_directly_or_via_proxy,
     open_proxy_tunnel,
 )
-from comity.node.node_dir.config import Config
-from comity.node.node_dir.secret_files import read_secret
-from comity.node.os_utils.outgoing_http import (
+from comity.libraries.os_utils.outgoing_http import (
     Proxy,
     find_environment_proxy,
     is_loopback,
     parse_proxy_url,
     should_bypass_proxy,
 )
+from comity.node.node_dir.config import Config
+from comity.node.node_dir.secret_files import read_secret
 from comity.protocol.errors import ConfigError
 
 

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from comity.node.os_utils.local_files import is_special_file
+from comity.libraries.os_utils.local_files import is_special_file
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.toml_document import TomlDocument, parse_toml
 

@@ -1,6 +1,6 @@
 """Stores indexes of the people (data subjects) in a version, searches and compares them, and loads filter lists.
 
-Each file is named by its digest and never changes. `comity.node.data_subjects.subject_index` defines the format.
+Each file is named by its digest and never changes. `comity.libraries.data_subjects.subject_index` defines the format.
 """
 
 from __future__ import annotations
@@ -15,19 +15,21 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Final, Literal, NamedTuple
 
-from comity.node.client.permit_values import LIST_ENTRIES_MAX, LIST_HASH_BYTES, FilterListValues
-from comity.node.client.problems import RequestRefusedError, parse_hex_id
-from comity.node.client.subject_index_schemas import IndexPartRequest
-from comity.node.data_subjects.index_entries import count_subjects, iter_missing_subjects, split_entries
-from comity.node.data_subjects.subject_index import (
+from comity.libraries.data_subjects.index_entries import count_subjects, iter_missing_subjects, split_entries
+from comity.libraries.data_subjects.subject_index import (
     HASH_BYTES,
     HEADER_BYTES_MAX,
     INDEX_BYTES_MAX,
+    LIST_ENTRIES_MAX,
+    LIST_HASH_BYTES,
     IndexHeader,
     has_subject,
     hash_subject,
     parse_index_header,
 )
+from comity.node.client.permit_values import FilterListValues
+from comity.node.client.problems import RequestRefusedError, parse_hex_id
+from comity.node.client.subject_index_schemas import IndexPartRequest
 from comity.node.node_dir.data_keys import derive_data_key
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.private_files import OWNER_ONLY, read_file, sync_folder, translate_os_errors

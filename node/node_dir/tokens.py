@@ -9,9 +9,9 @@ import secrets
 from pathlib import Path
 from typing import Final
 
+from comity.libraries.os_utils.process_lock import format_stop_instructions
 from comity.node.node_dir.node_directory import ROLES, NodeDirectory
 from comity.node.node_dir.private_files import read_private_file, write_file
-from comity.node.os_utils.process_lock import format_stop_instructions
 from comity.protocol.errors import ConfigError
 
 TOKEN_BYTES: Final = 32

@@ -24,7 +24,7 @@ import structlog
 import trio
 
 from comity import __version__
-from comity.node.os_utils.outgoing_http import HttpRoute, build_http_route, shut_down_sockets
+from comity.libraries.os_utils.outgoing_http import HttpRoute, build_http_route, shut_down_sockets
 from comity.protocol.errors import ConfigError
 
 QUEUE_MAX: Final = 256

@@ -460,9 +460,9 @@ class SigningContext:
         Raises:
             NodeStartingError: if the node is still starting after `STARTUP_TIMEOUT_S` seconds.
         """
+        from comity.libraries.os_utils.process_lock import is_node_process_running
         from comity.node.client.local_node import is_listening
         from comity.node.client.node_errors import NodeStartingError
-        from comity.node.os_utils.process_lock import is_node_process_running
 
         deadline = time.monotonic() + STARTUP_TIMEOUT_S
         while is_node_process_running(self.home.path) and not is_listening(self.home.path):

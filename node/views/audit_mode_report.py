@@ -16,6 +16,7 @@ from comity.attestation.evaluation.inherited_classes import (
     get_policy_column_classes,
     unpack_column_classes,
 )
+from comity.libraries.sql_tracing.dbt_exposures import EXPOSURE_REASON_PREFIX
 from comity.node.client.audit_mode_file import ALL_ASSETS_PATTERN
 from comity.node.client.local_node import LOCAL_ENVIRONMENT as LOCAL_REALM
 from comity.node.client.problems import RequestRefusedError, format_clause
@@ -45,7 +46,6 @@ from comity.node.messages.catalog import find_catalog_entry
 from comity.node.messages.escaping import quote_for_shell
 from comity.node.messages.reason_text import describe_cause_with_columns
 from comity.node.messages.remedies import fill_command_placeholders
-from comity.node.sql_tracing.dbt_exposures import EXPOSURE_REASON_PREFIX
 from comity.node.store.rows import ObservationRow
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.decision_inputs.column_classes import compute_matching_keys

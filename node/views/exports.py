@@ -11,6 +11,8 @@ from comity.attestation.evaluation.inherited_classes import (
     get_column_labels,
 )
 from comity.attestation.policy.exports import ExportSettings, get_export_settings
+from comity.libraries.sql_tracing.columns import ALL_COLUMNS
+from comity.libraries.sql_tracing.dbt_exposures import EXPOSURE_REASON_PREFIX
 from comity.node.access_checks.list_losses import find_opt_out_lists
 from comity.node.client.export_responses import ColumnState, ExportColumn, ExportsResponse, ExportState
 from comity.node.client.export_schemas import ExportKind, ReturnedColumns
@@ -37,8 +39,6 @@ from comity.node.derived_state.unclassified_assets import (
 )
 from comity.node.derived_state.undeclared_columns import compute_column_classes
 from comity.node.derived_state.versions import find_original_version
-from comity.node.sql_tracing.columns import ALL_COLUMNS
-from comity.node.sql_tracing.dbt_exposures import EXPOSURE_REASON_PREFIX
 from comity.node.store.queries import iter_domain_assets
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.decision_inputs.column_classes import PERSONAL, compute_matching_keys, fold_case

@@ -9,11 +9,11 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from comity.libraries.os_utils.outgoing_http import send_http_request
 from comity.node.client.platform_tokens import read_token_file
 from comity.node.client.problems import RequestRefusedError
 from comity.node.node_dir.address import validate_webhook_url
 from comity.node.node_dir.worker_tokens import TokenIssuer
-from comity.node.os_utils.outgoing_http import send_http_request
 from comity.protocol.errors import ComityError, ConfigError
 
 T = TypeVar("T")

@@ -8,7 +8,6 @@ Each name is imported when it is first used, so that the node and the commands l
 """
 
 import importlib
-import sys
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -65,17 +64,6 @@ _MODULES = {
 }
 
 if not TYPE_CHECKING:
-
-    class _MovedModules:
-        """An import finder for moved modules. Python tries it last, so it only handles modules that have no file."""
-
-        @staticmethod
-        def find_spec(name: str, path: object = None, target: object = None) -> object:  # noqa: ARG004
-            if not name.startswith("comity.") or name == "comity.moved_modules":
-                return None
-            return importlib.import_module("comity.moved_modules").spec_of(name)
-
-    sys.meta_path.append(_MovedModules)
 
     def __getattr__(name: str) -> object:
         """Import and return a public name from the module that defines it.

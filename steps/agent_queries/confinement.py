@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from comity.node.os_utils.landlock import CREATE_RULESET, LANDLOCK_SIGNALS_VERSION, get_landlock_version
+from comity.libraries.os_utils.landlock import CREATE_RULESET, LANDLOCK_SIGNALS_VERSION, get_landlock_version
 from comity.protocol.errors import ConfigError
 
 FILE_BYTES_MAX: Final = 4 * 1_024**3

@@ -11,8 +11,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
+from comity.libraries.os_utils.memory_folder import prepare_memory_folder
 from comity.node.client.runner_pipe import RunnerSettings
-from comity.node.os_utils.memory_folder import prepare_memory_folder
 from comity.protocol.errors import ConfigError
 from comity.steps.agent_queries.confinement import ProjectAccess
 

@@ -51,7 +51,7 @@ from comity.node.client.runner_pipe import (
     RunnerSettings,
     get_sealed_extracts_folder,
 )
-from comity.node.data_subjects.subject_client import fetch_permit_values
+from comity.node.client.subject_client import fetch_permit_values
 from comity.protocol.errors import ComityError, LocalProtocolError
 from comity.steps.agent_queries import extract_values, extracts
 from comity.steps.agent_queries.approver_preview import preview_result

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, cast
 
-from comity.node.sql_tracing.columns import ALL_COLUMNS
-from comity.node.sql_tracing.sources import trace_column_sources
+from comity.libraries.sql_tracing.columns import ALL_COLUMNS
+from comity.libraries.sql_tracing.sources import trace_column_sources
 from comity.protocol.errors import ComityError
 
 ALLOWED_TABLE_FUNCTIONS: Final = ("generate_series", "json_each", "json_tree", "range", "unnest")

@@ -11,8 +11,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from comity.libraries.os_utils.garbage_collection import pause_gc, tune_gc_for_dbt
 from comity.node.client.stored_data_schemas import Relation
-from comity.node.os_utils.garbage_collection import pause_gc, tune_gc_for_dbt
 from comity.protocol.errors import ConfigError
 from comity.steps.dbt.exports import record_audit_mode_columns
 from comity.steps.dbt.follow_up_channel import request_from_step

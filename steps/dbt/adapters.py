@@ -14,7 +14,7 @@ from contextlib import closing, contextmanager
 from functools import cache, cached_property
 from typing import Any, Final
 
-from comity.node.sql_tracing.dbt_dialects import DIALECTS, ColumnKind, DbtDialect
+from comity.libraries.sql_tracing.dbt_dialects import DIALECTS, ColumnKind, DbtDialect
 from comity.steps.engines.adapters.duckdb import DuckDBEngine
 from comity.steps.engines.adapters.generic_dbapi import GenericDbApiEngine
 from comity.steps.engines.adapters.postgresql import PostgreSQLEngine

@@ -12,8 +12,8 @@ from collections.abc import Iterator
 from itertools import count
 from typing import Any, Final
 
+from comity.libraries.sql_tracing.dbt_support import POSTGRESQL_NAME_BYTES_MAX
 from comity.node.client.problems import format_truncated_list
-from comity.node.sql_tracing.dbt_support import POSTGRESQL_NAME_BYTES_MAX
 from comity.steps.dbt.inspection_messages import Backup
 from comity.steps.dbt.model import DbtModel, get_dbt_error_class
 from comity.steps.enforcement.obligations import NOT_ENFORCEABLE

@@ -10,8 +10,8 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, Final
 
-from comity.node.sql_tracing.dbt_environment import read_dbt_environment, read_dbt_setting
-from comity.node.sql_tracing.selected_columns import find_selected_columns
+from comity.libraries.sql_tracing.dbt_environment import read_dbt_environment, read_dbt_setting
+from comity.libraries.sql_tracing.selected_columns import find_selected_columns
 
 _NOT_COLUMNS: Final = re.compile(
     r"--[^\n]*|/\*.*?\*/|\{#.*?#\}|\b(?:ref|source|config)\s*\([^)]*\)", re.DOTALL

@@ -6,8 +6,8 @@ import re
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from comity.libraries.sql_tracing.selected_columns import find_column_references
 from comity.node.client import PermittedOutput
-from comity.node.sql_tracing.selected_columns import find_column_references
 from comity.steps.dbt.model import DbtModel
 from comity.steps.enforcement.obligations import has_value_obligations
 

@@ -8,9 +8,9 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
+from comity.libraries.sql_tracing.dbt_support import STORED_QUERY_MATERIALIZATIONS
 from comity.node.client import CodedReason, PermittedOutput
 from comity.node.client.relation_schemas import RelationWrite
-from comity.node.sql_tracing.dbt_support import STORED_QUERY_MATERIALIZATIONS
 from comity.steps.dbt.built_relation import open_relation
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.quarantine import restrict_existing_table

@@ -24,7 +24,7 @@ from comity.node.client.column_schemas import SUPERSEDED
 from comity.node.client.permit_values import PermitValues
 from comity.node.client.problems import format_truncated_list
 from comity.node.client.step_schemas import replace_column_sources
-from comity.node.data_subjects.subject_client import fetch_permit_values
+from comity.node.client.subject_client import fetch_permit_values
 from comity.protocol.bodies.stops import MODEL_SKIPPED
 from comity.protocol.serialization.name_escaping import AssetName, AssetPartitionKey, escape_asset_name
 from comity.steps.engines.lost_classes import split_column_keys

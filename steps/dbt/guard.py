@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
+from comity.libraries.sql_tracing.dbt_manifest import list_dbt_tables
 from comity.node.client.problems import format_truncated_list
 from comity.node.client.stored_data_schemas import Relation
-from comity.node.sql_tracing.dbt_manifest import list_dbt_tables
 from comity.steps.dbt.plan import DbtGuard
 from comity.steps.dbt.relation_rules import RelationRules
 

@@ -16,9 +16,9 @@ from typing import Any, Final
 
 import msgspec
 
+from comity.libraries.sql_tracing.dbt_dialects import DIALECTS
+from comity.libraries.sql_tracing.dbt_support import uses_python
 from comity.node.client import PermittedOutput
-from comity.node.sql_tracing.dbt_dialects import DIALECTS
-from comity.node.sql_tracing.dbt_support import uses_python
 from comity.protocol.errors import ComityError
 from comity.steps.dbt.backups import list_backups
 from comity.steps.dbt.built_relation import open_relation

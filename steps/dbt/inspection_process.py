@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import msgspec
 
-from comity.node.sql_tracing.dbt_environment import read_dbt_setting
+from comity.libraries.sql_tracing.dbt_environment import read_dbt_setting
 from comity.steps.dbt.inspection_messages import INSPECT_COMMAND, RESPONSE_PREFIX, TableRequest, TableResponse
 
 ERROR_LINES_MAX: Final = 4

@@ -16,8 +16,8 @@ from importlib.metadata import PackageNotFoundError, version
 from inspect import signature
 from typing import Any, Final, Protocol, TypeAlias
 
+from comity.libraries.sql_tracing.dbt_environment import WHEEL_OPTION, reject_dbt_2
 from comity.node.client.stored_data_schemas import Relation
-from comity.node.sql_tracing.dbt_environment import WHEEL_OPTION, reject_dbt_2
 from comity.protocol.errors import ConfigError
 from comity.steps.dbt.model import DbtModel, get_dbt_error_class
 from comity.steps.dbt.partial_parsing import install_stale_file_check

@@ -7,8 +7,8 @@ import threading
 from collections.abc import Collection, Sequence
 from contextlib import ExitStack, suppress
 
-from comity.node.sql_tracing.columns import SqlSources
-from comity.node.sql_tracing.sources import trace_column_sources
+from comity.libraries.sql_tracing.columns import SqlSources
+from comity.libraries.sql_tracing.sources import trace_column_sources
 from comity.steps.dbt.adapters import RemoteEngine
 from comity.steps.engines.engine_base import Engine
 

@@ -13,12 +13,12 @@ from dataclasses import replace
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
+from comity.libraries.sql_tracing.columns import ALL_COLUMNS, SqlSources
+from comity.libraries.sql_tracing.sources import trace_column_sources
 from comity.node.client import CodedReason, ColumnAnnotationSpec, PermittedOutput
 from comity.node.client.model_lineage import ModelLineage
 from comity.node.client.problems import format_truncated_list
 from comity.node.client.step_schemas import ClassifiedColumnKeys
-from comity.node.sql_tracing.columns import ALL_COLUMNS, SqlSources
-from comity.node.sql_tracing.sources import trace_column_sources
 from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.engines.contents import EngineRows
 from comity.steps.engines.lost_classes import (

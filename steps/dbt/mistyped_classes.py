@@ -6,11 +6,11 @@ from collections.abc import Collection, Iterator
 from operator import itemgetter
 from typing import Any
 
+from comity.libraries.sql_tracing.dbt_declaration_schemas import DbtDeclaration
+from comity.libraries.sql_tracing.dbt_declarations import read_dbt_declarations
+from comity.libraries.sql_tracing.dbt_manifest import get_dbt_subject_column
 from comity.node.client import CodedReason
 from comity.node.client.class_names import find_similar_class
-from comity.node.client.dbt_declaration_schemas import DbtDeclaration
-from comity.node.sql_tracing.dbt_declarations import read_dbt_declarations
-from comity.node.sql_tracing.dbt_manifest import get_dbt_subject_column
 from comity.protocol.decision_inputs.column_classes import PLAIN
 from comity.steps.dbt.plan import DbtPlan
 

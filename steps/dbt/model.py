@@ -12,19 +12,19 @@ from dataclasses import dataclass, replace
 from importlib import import_module
 from typing import Any, Final
 
-from comity.node.client.step_schemas import DatasetLocation
-from comity.node.client.stored_data_schemas import Relation
-from comity.node.sql_tracing.dbt_declarations import has_classified_source
-from comity.node.sql_tracing.dbt_dialects import DIALECTS, LOCAL_ADAPTERS
-from comity.node.sql_tracing.dbt_forecast import has_generated_sql
-from comity.node.sql_tracing.dbt_support import (
+from comity.libraries.sql_tracing.dbt_declarations import has_classified_source
+from comity.libraries.sql_tracing.dbt_dialects import DIALECTS, LOCAL_ADAPTERS
+from comity.libraries.sql_tracing.dbt_forecast import has_generated_sql
+from comity.libraries.sql_tracing.dbt_support import (
     COLUMN_SETTINGS,
     STANDARD_MATERIALIZATIONS,
     STORED_QUERY_MATERIALIZATIONS,
     ModelSettings,
     has_this_reference,
 )
-from comity.node.sql_tracing.selected_columns import find_names_read_with_table
+from comity.libraries.sql_tracing.selected_columns import find_names_read_with_table
+from comity.node.client.step_schemas import DatasetLocation
+from comity.node.client.stored_data_schemas import Relation
 from comity.steps.dbt.adapters import BigQueryEngine, ClickHouseEngine, RemoteEngine, create_dbt_engine
 from comity.steps.dbt.hook_inserts import forbid_hook_inserts
 from comity.steps.dbt.plain_sql import PlainSql

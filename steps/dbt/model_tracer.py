@@ -17,11 +17,11 @@ from typing import Any
 
 import msgspec
 
+from comity.libraries.sql_tracing.columns import ALL_COLUMNS, SqlSources, split_source
+from comity.libraries.sql_tracing.dbt_manifest import add_snapshot_sources, list_direct_inputs
+from comity.libraries.sql_tracing.sources import trace_column_sources
 from comity.node.client import ColumnAnnotationSpec
 from comity.node.client.model_lineage import ModelLineage
-from comity.node.sql_tracing.columns import ALL_COLUMNS, SqlSources, split_source
-from comity.node.sql_tracing.dbt_manifest import add_snapshot_sources, list_direct_inputs
-from comity.node.sql_tracing.sources import trace_column_sources
 from comity.protocol.serialization.identifiers import sha256
 from comity.steps.dbt.known_columns import KnownColumns, remove_quotes
 from comity.steps.dbt.model import DbtModel

@@ -7,9 +7,9 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
+from comity.libraries.sql_tracing.dbt_manifest import find_dbt_ancestors
 from comity.node.client import CodedReason
 from comity.node.client.problems import format_truncated_list
-from comity.node.sql_tracing.dbt_manifest import find_dbt_ancestors
 from comity.steps.dbt.plan import GOVERNED_VARIABLE, DbtPlan
 from comity.steps.enforcement.obligations import NOT_ENFORCEABLE
 

@@ -10,9 +10,16 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from comity.libraries.sql_tracing.dbt_dialects import DATE_KINDS, DIALECTS, LOCAL_ADAPTERS, ColumnKind
+from comity.libraries.sql_tracing.dbt_support import (
+    MONTH,
+    OPERATION_KINDS,
+    PREFIX,
+    ROUND,
+    YEAR,
+    get_operation,
+)
 from comity.node.client import PermittedOutput
-from comity.node.sql_tracing.dbt_dialects import DATE_KINDS, DIALECTS, LOCAL_ADAPTERS, ColumnKind
-from comity.node.sql_tracing.dbt_support import MONTH, OPERATION_KINDS, PREFIX, ROUND, YEAR, get_operation
 from comity.protocol.decision_inputs.value_obligations import FIXED, WITHOUT_FLAGGED, ColumnObligation
 from comity.steps.dbt.adapters import build_cast
 from comity.steps.enforcement.obligations import build_invalid_column_error

@@ -12,6 +12,9 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
+from comity.libraries.sql_tracing.dbt_dialects import ColumnKind
+from comity.libraries.sql_tracing.dbt_manifest import get_dbt_subject_column
+from comity.libraries.sql_tracing.dbt_support import Operation, explain_withheld_key
 from comity.node.client import (
     CodedReason,
     NodeClient,
@@ -22,9 +25,6 @@ from comity.node.client import (
 )
 from comity.node.client.command_schemas import ExplainResponse
 from comity.node.client.delivery_schemas import DBT_ORCHESTRATOR
-from comity.node.sql_tracing.dbt_dialects import ColumnKind
-from comity.node.sql_tracing.dbt_manifest import get_dbt_subject_column
-from comity.node.sql_tracing.dbt_support import Operation, explain_withheld_key
 from comity.protocol.decision_inputs.column_classes import filter_listed_columns
 from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.dbt.backups import require_private_backups

@@ -9,7 +9,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Any, Final
 
-from comity.node.sql_tracing.dbt_dialects import LOCAL_ADAPTERS
+from comity.libraries.sql_tracing.dbt_dialects import LOCAL_ADAPTERS
 from comity.steps.dbt.adapters import create_dbt_engine
 from comity.steps.dbt.model import DbtModel
 from comity.steps.engines.connections import ConnectedTable

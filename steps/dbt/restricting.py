@@ -1,7 +1,7 @@
 """Restricts a dbt model's query to its permit, or rejects the model, so that withheld data is never built.
 
 `steps/dbt/plain_sql.py` generates the SQL, or `steps/engines/restricting.py` if Python functions compute the values.
-`node/sql_tracing/dbt_support.py` decides which models support which restrictions.
+`libraries/sql_tracing/dbt_support.py` decides which models support which restrictions.
 """
 
 from __future__ import annotations
@@ -12,9 +12,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
-from comity.node.client import PermittedOutput
-from comity.node.sql_tracing.dbt_dialects import DIALECTS, ColumnKind
-from comity.node.sql_tracing.dbt_support import (
+from comity.libraries.sql_tracing.dbt_dialects import DIALECTS, ColumnKind
+from comity.libraries.sql_tracing.dbt_support import (
     COUNT,
     GROUP,
     STORED_QUERY_MATERIALIZATIONS,
@@ -27,6 +26,7 @@ from comity.node.sql_tracing.dbt_support import (
     get_operation,
     uses_python,
 )
+from comity.node.client import PermittedOutput
 from comity.protocol.decision_inputs.setting_names import get_setting_name
 from comity.protocol.decision_inputs.value_obligations import (
     PSEUDONYM,

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 
+from comity.libraries.sql_tracing.dbt_support import STANDARD_MATERIALIZATIONS
 from comity.node.client import PermittedOutput
-from comity.node.sql_tracing.dbt_support import STANDARD_MATERIALIZATIONS
 from comity.protocol.bodies.engine_media_types import (
     VIEW_SUFFIX,
     build_engine_media_type,

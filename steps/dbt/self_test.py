@@ -14,10 +14,8 @@ from datetime import date, datetime
 from decimal import Decimal
 from typing import Any, Final
 
-from comity.node.client import CodedReason, PermittedOutput
-from comity.node.client.permit_values import PermitValues
-from comity.node.sql_tracing.dbt_dialects import DIALECTS, ColumnKind
-from comity.node.sql_tracing.dbt_support import (
+from comity.libraries.sql_tracing.dbt_dialects import DIALECTS, ColumnKind
+from comity.libraries.sql_tracing.dbt_support import (
     COUNT,
     GROUP,
     MASK_NUMBER,
@@ -29,6 +27,8 @@ from comity.node.sql_tracing.dbt_support import (
     YEAR,
     Operation,
 )
+from comity.node.client import CodedReason, PermittedOutput
+from comity.node.client.permit_values import PermitValues
 from comity.protocol.decision_inputs.value_obligations import COARSER, FIXED, OWN, PSEUDONYM, WITHOUT_FLAGGED
 from comity.steps.dbt.built_relation import SqlCheckedRows
 from comity.steps.dbt.plain_sql import PlainSql

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from typing import Any, Final
 
+from comity.libraries.sql_tracing.dbt_exposures import describe_outside_exposure, find_dbt_exposures
 from comity.node.client import CodedReason, PermittedOutput
 from comity.node.client.problems import format_truncated_list
-from comity.node.sql_tracing.dbt_exposures import describe_outside_exposure, find_dbt_exposures
 from comity.protocol.decision_inputs.column_classes import PERSONAL
 from comity.protocol.serialization.name_escaping import AssetName
 from comity.protocol.serialization.toml_values import quote_toml_string

@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import replace
 from functools import partial
 
+from comity.libraries.export_detection import get_dbt_folder, get_dbt_schema, suggest_export
+from comity.libraries.sql_tracing.dbt_manifest import get_dbt_subject_column
 from comity.node.client import CodedReason, PermittedOutput
-from comity.node.client.export_detection import get_dbt_folder, get_dbt_schema, suggest_export
 from comity.node.client.relation_schemas import InputRelation, RelationsRequest
 from comity.node.client.stored_data_schemas import BLOCKING_GAPS, PartitionName
-from comity.node.sql_tracing.dbt_manifest import get_dbt_subject_column
 from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.dbt.file_writes import describe_model_code
 from comity.steps.dbt.governed_models import PermitEnforcer

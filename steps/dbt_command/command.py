@@ -12,8 +12,8 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, Final
 
+from comity.libraries.os_utils.garbage_collection import pause_gc, tune_gc_for_dbt
 from comity.node.client.version_responses import DbtReport
-from comity.node.os_utils.garbage_collection import pause_gc, tune_gc_for_dbt
 from comity.protocol.errors import ConfigError
 from comity.steps.dbt.internals import install_parsing_hooks, require_supported_dbt
 from comity.steps.dbt.model import get_dbt_error_class

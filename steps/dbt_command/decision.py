@@ -8,6 +8,8 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from typing import Final
 
+from comity.libraries.sql_tracing.dbt_declaration_schemas import DbtDeclarationsRequest
+from comity.libraries.sql_tracing.dbt_declarations import read_dbt_declarations
 from comity.node.client import (
     InputSpec,
     NodeError,
@@ -15,9 +17,7 @@ from comity.node.client import (
     StepResponse,
 )
 from comity.node.client.connections import resolve_outage_wait
-from comity.node.client.dbt_declaration_schemas import DbtDeclarationsRequest
 from comity.node.client.delivery_schemas import DBT_ORCHESTRATOR
-from comity.node.sql_tracing.dbt_declarations import read_dbt_declarations
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.dbt.remembered_lineage import fetch_model_lineage

@@ -10,15 +10,15 @@ from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 from typing import Any, Final
 
-from comity.node.client.export_detection import (
+from comity.libraries.export_detection import (
     ProjectAsset,
     get_dbt_folder,
     get_dbt_package,
     get_dbt_schema,
 )
-from comity.node.sql_tracing.dbt_declarations import read_dbt_declarations
-from comity.node.sql_tracing.dbt_environment import read_dbt_environment, read_dbt_setting
-from comity.node.sql_tracing.dbt_exposures import find_dbt_exposures
+from comity.libraries.sql_tracing.dbt_declarations import read_dbt_declarations
+from comity.libraries.sql_tracing.dbt_environment import read_dbt_environment, read_dbt_setting
+from comity.libraries.sql_tracing.dbt_exposures import find_dbt_exposures
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import unescape_asset_names
 from comity.steps.dbt.discovery import (

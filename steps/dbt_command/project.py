@@ -8,13 +8,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from comity.node.client import ColumnAnnotationSpec, OutputSpec, SourceManifest
-from comity.node.client.descriptions import AssetDescription
-from comity.node.client.export_detection import detect_export, get_dbt_folder
-from comity.node.client.model_lineage import ModelLineage
-from comity.node.client.step_schemas import replace_column_sources
-from comity.node.client.stored_data_schemas import WriteEvidence
-from comity.node.sql_tracing.dbt_manifest import (
+from comity.libraries.export_detection import detect_export, get_dbt_folder
+from comity.libraries.sql_tracing.dbt_manifest import (
     DbtColumns,
     find_dbt_ancestors,
     hash_model_code,
@@ -23,6 +18,11 @@ from comity.node.sql_tracing.dbt_manifest import (
     read_dbt_columns,
     unquote_column,
 )
+from comity.node.client import ColumnAnnotationSpec, OutputSpec, SourceManifest
+from comity.node.client.descriptions import AssetDescription
+from comity.node.client.model_lineage import ModelLineage
+from comity.node.client.step_schemas import replace_column_sources
+from comity.node.client.stored_data_schemas import WriteEvidence
 from comity.protocol.errors import ConfigError
 from comity.steps.evidence.dbt_sources import DbtSources
 from comity.steps.evidence.sources import build_source_manifest

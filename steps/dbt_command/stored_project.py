@@ -10,12 +10,12 @@ from typing import Any, Final
 
 import msgspec
 
+from comity.libraries.sql_tracing.dbt_manifest import get_dbt_subject_column, hash_model_code
 from comity.node.client import ColumnAnnotationSpec
 from comity.node.client.descriptions import AssetDescription
 from comity.node.client.problems import format_truncated_list
 from comity.node.client.stored_data_schemas import WriteEvidence
 from comity.node.client.version_responses import AdoptionReport, InspectionReport, SkippedAsset
-from comity.node.sql_tracing.dbt_manifest import get_dbt_subject_column, hash_model_code
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import unescape_asset_names
 from comity.steps.dbt.inspection_messages import TableResponse

@@ -21,9 +21,13 @@ from typing import Any, Final
 
 import numpy as np
 
+from comity.libraries.data_subjects.subject_index import (
+    LIST_HASH_BYTES,
+    canonicalize_subject,
+    normalize_spelling,
+)
 from comity.node.client import PermittedOutput, WithheldData
-from comity.node.client.permit_values import LIST_HASH_BYTES, FilterListValues, PermitValues
-from comity.node.data_subjects.subject_index import canonicalize_subject, normalize_spelling
+from comity.node.client.permit_values import FilterListValues, PermitValues
 from comity.protocol.decision_inputs.masked_columns import (
     KEYS_DIFFER,
     MaskedColumn,

@@ -40,7 +40,7 @@ from comity.steps.storage.interfaces import UNBOUND, FileMissingError, MeasuredV
 from comity.steps.tables.formats import build_unwritable_error
 
 if TYPE_CHECKING:
-    from comity.node.data_subjects.subject_index import SubjectSet
+    from comity.libraries.data_subjects.subject_index import SubjectSet
     from comity.steps.tables.arrow import Table
 
 _DLT_PARENT_COLUMN: Final = "_dlt_parent_id"

@@ -10,10 +10,10 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import cache, lru_cache
 
+from comity.libraries.sql_tracing.columns import ALL_COLUMNS, SqlSources
+from comity.libraries.sql_tracing.sources import trace_column_sources
 from comity.node.client import PermittedOutput
 from comity.node.client.permit_values import PermitValues
-from comity.node.sql_tracing.columns import ALL_COLUMNS, SqlSources
-from comity.node.sql_tracing.sources import trace_column_sources
 from comity.protocol.decision_inputs.column_classes import (
     KEY_BYTES,
     PERSONAL,

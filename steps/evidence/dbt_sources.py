@@ -15,7 +15,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, Final
 
-from comity.node.os_utils.garbage_collection import pause_gc
+from comity.libraries.os_utils.garbage_collection import pause_gc
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import sha256
 from comity.steps.evidence.code_files import DBT_JINJA_SUFFIXES, hash_text, hash_text_file

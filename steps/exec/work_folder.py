@@ -20,7 +20,7 @@ from collections.abc import Generator
 from pathlib import Path
 from typing import Final
 
-from comity.node.os_utils.memory_folder import prepare_memory_folder
+from comity.libraries.os_utils.memory_folder import prepare_memory_folder
 from comity.steps.storage.disk.asset_folder import STAGING_FOLDER
 from comity.steps.storage.disk.file_system import PRIVATE_MODES
 from comity.steps.storage.disk.large_files import InMemoryFile, LargeFile

@@ -17,7 +17,7 @@ from urllib.parse import unquote
 
 import msgspec
 
-from comity.node.os_utils.local_files import compute_digest_and_size
+from comity.libraries.os_utils.local_files import compute_digest_and_size
 from comity.protocol.serialization.encoding import pack
 from comity.steps.lakes.partitions import PartitionSelector
 from comity.steps.storage.dataset_names import build_file_dataset_name

@@ -15,6 +15,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, cast
 
+from comity.libraries.export_detection import suggest_export
 from comity.node.client import (
     CodedReason,
     NodeClient,
@@ -25,7 +26,6 @@ from comity.node.client import (
     StepResponse,
 )
 from comity.node.client.column_schemas import ContactColumns
-from comity.node.client.export_detection import suggest_export
 from comity.node.client.export_schemas import (
     DirectWriteRequest,
     DirectWriteResponse,

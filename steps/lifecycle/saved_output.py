@@ -21,7 +21,7 @@ from comity.steps.storage.interfaces import LAKE_TABLE_MEDIA_TYPE, MeasuredVersi
 from comity.steps.tables.formats import UnwritableError
 
 if TYPE_CHECKING:
-    from comity.node.data_subjects.subject_index import SubjectSet
+    from comity.libraries.data_subjects.subject_index import SubjectSet
     from comity.steps.lifecycle.sharing import UploadedTable
     from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 

@@ -231,7 +231,7 @@ def _fetch_keys_and_lists(
     )
     if not is_needed and len(request.inputs) <= 1:
         return None
-    from comity.node.data_subjects.subject_client import fetch_permit_values
+    from comity.node.client.subject_client import fetch_permit_values
 
     try:
         values = fetch_permit_values(client, response.intent)
@@ -332,7 +332,7 @@ class StartedOutput:
         """
         if measured.subjects is None or self.response.way == "dry_run":
             return measured
-        from comity.node.data_subjects.subject_client import upload_subject_index
+        from comity.node.client.subject_client import upload_subject_index
 
         target = (self.client, self.start.start, self.permitted.partition)
         index = self.client.run_upload(

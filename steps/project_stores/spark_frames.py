@@ -28,7 +28,7 @@ from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion
 from comity.steps.tables.formats import build_unwritable_error, is_spark_batch_frame
 
 if TYPE_CHECKING:
-    from comity.node.data_subjects.subject_index import SubjectSet
+    from comity.libraries.data_subjects.subject_index import SubjectSet
     from comity.steps.enforcement.restriction import RestrictedTable
 
 

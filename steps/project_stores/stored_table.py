@@ -20,9 +20,9 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from comity.libraries.data_subjects.subject_index import canonicalize_subject
 from comity.node.client import PermittedOutput
 from comity.node.client.permit_values import PermitValues
-from comity.node.data_subjects.subject_index import canonicalize_subject
 from comity.protocol.bodies.engine_media_types import is_engine_table
 from comity.protocol.decision_inputs.value_obligations import REPLACEMENTS, ROW_FILTERS, ColumnObligation
 from comity.protocol.serialization.name_escaping import add_indefinite_article

@@ -13,6 +13,7 @@ from functools import cache, partial, reduce
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, overload
 
+from comity.libraries.export_detection import detect_export
 from comity.node.client import (
     CodedReason,
     InputSpec,
@@ -23,7 +24,6 @@ from comity.node.client import (
     StepResponse,
 )
 from comity.node.client.connections import DEFAULT_OUTAGE_WAIT_S, resolve_outage_wait
-from comity.node.client.export_detection import detect_export
 from comity.node.client.local_node import EXTERNAL_DOMAIN, LocalNode, is_listening
 from comity.protocol.bodies.engine_media_types import is_engine_table
 from comity.protocol.errors import ConfigError

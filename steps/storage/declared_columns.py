@@ -15,7 +15,7 @@ from comity.steps.enforcement.checking import TableToCheck
 from comity.steps.tables.formats import build_unwritable_error, pluralize
 
 if TYPE_CHECKING:
-    from comity.node.data_subjects.subject_index import SubjectSet
+    from comity.libraries.data_subjects.subject_index import SubjectSet
     from comity.steps.tables.column_checks import TimeWindow
 
 

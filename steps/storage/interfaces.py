@@ -30,9 +30,9 @@ from comity.protocol.serialization.name_escaping import split_asset_name
 from comity.steps.tables.formats import CsvSettings
 
 if TYPE_CHECKING:
+    from comity.libraries.data_subjects.subject_index import SubjectSet
     from comity.node.client import PermittedOutput
     from comity.node.client.stored_data_schemas import RelationBuild
-    from comity.node.data_subjects.subject_index import SubjectSet
     from comity.protocol.exchange.sealing import SealedFileHeader
     from comity.steps.storage.declared_columns import DeclaredColumns
     from comity.steps.tables.arrow import Table

@@ -23,7 +23,7 @@ from comity.steps.storage.interfaces import UNBOUND, FileMissingError, MeasuredV
 from comity.steps.tables.formats import build_unwritable_error
 
 if TYPE_CHECKING:
-    from comity.node.data_subjects.subject_index import SubjectSet
+    from comity.libraries.data_subjects.subject_index import SubjectSet
     from comity.steps.dbt.inspection_messages import Backup
 
 NOT_YET_HASHED: Final = replace(UNBOUND, bound_by="")

@@ -13,10 +13,10 @@ from dataclasses import dataclass, replace
 from graphlib import TopologicalSorter
 from typing import TypeAlias
 
+from comity.libraries.sql_tracing.columns import ALL_COLUMNS
 from comity.node.client import ColumnAnnotationSpec
 from comity.node.client.column_schemas import ColumnClassesRequest
 from comity.node.client.step_schemas import replace_column_sources
-from comity.node.sql_tracing.columns import ALL_COLUMNS
 from comity.protocol.decision_inputs.column_classes import (
     PLAIN,
     WILDCARD,

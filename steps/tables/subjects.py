@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
-from comity.node.data_subjects.subject_index import (
+from comity.libraries.data_subjects.subject_index import (
     SUBJECTS_MAX,
     SubjectSet,
     canonicalize_subject,

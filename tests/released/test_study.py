@@ -32,9 +32,9 @@ from comity import step
 from comity.node.client import NodeError, OutputSpec, StepRequest
 from comity.node.client.relation_schemas import RelationsRequest
 from comity.node.client.stored_data_client import fetch_relations
+from comity.node.client.subject_client import fetch_list_losses
 from comity.node.clock import SystemClock
 from comity.node.core.own_log import list_control_records
-from comity.node.data_subjects.subject_client import fetch_list_losses
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.startup import build_core, read_node_directory
 from comity.node.store.queries import Store

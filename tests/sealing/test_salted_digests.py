@@ -16,6 +16,7 @@ import comity
 import command_line
 from agents import CredentialHolder, create_agent
 from comity.dagster_bridge import GovernedFilesIOManager, govern
+from comity.libraries.os_utils.memory_folder import MEMORY_VARIABLE
 from comity.node.client import (
     DiscardRequest,
     MaterializationRequest,
@@ -25,7 +26,6 @@ from comity.node.client import (
     ReleaseRequest,
     StartRequest,
 )
-from comity.node.os_utils.memory_folder import MEMORY_VARIABLE
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.exchange.sealing import MAGIC, SEALED_FOOTER

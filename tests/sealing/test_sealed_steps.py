@@ -14,7 +14,7 @@ import comity
 import command_line
 from agents import CredentialHolder, create_agent
 from comity.dagster_bridge import GovernedFilesIOManager, govern
-from comity.node.os_utils.memory_folder import MEMORY_VARIABLE
+from comity.libraries.os_utils.memory_folder import MEMORY_VARIABLE
 from comity.protocol.exchange.sealing import MAGIC
 from comity.steps.storage.files import sealing_in_place
 from dagster_runs import get_step_failure

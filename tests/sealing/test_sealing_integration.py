@@ -16,11 +16,11 @@ import pytest
 import comity
 import command_line
 from agents import create_agent, create_query_member
+from comity.libraries.os_utils.memory_folder import MEMORY_VARIABLE
 from comity.node.client import NodeError
 from comity.node.client.key_transport import KeysRequest, KeyUnwrapper, Recipient
 from comity.node.node_dir.config import read_config, write_config
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.os_utils.memory_folder import MEMORY_VARIABLE
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.exchange.sealing import MAGIC
 from ports import find_free_ports

@@ -6,8 +6,8 @@ import pytest
 
 from agents import create_agent, update_node_config
 from audit_scenario import read_decision_rows
+from comity.libraries.os_utils.memory_folder import MEMORY_VARIABLE
 from comity.node.core import extract_reports
-from comity.node.os_utils.memory_folder import MEMORY_VARIABLE
 from command_line import run_comity
 from node_barrier import settle
 from overview_data import fetch_overview, start_web_ui

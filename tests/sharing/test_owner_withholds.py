@@ -8,11 +8,11 @@ import shlex
 import pytest
 
 import comity
+from comity.libraries.os_utils.memory_folder import MEMORY_VARIABLE
 from comity.node.access_checks.preview_keys import require_preview_consent
 from comity.node.client import NodeError, OutputSpec, share_client
 from comity.node.client.share_schemas import FetchRangeRequest
 from comity.node.intents.execution import sealing_keys
-from comity.node.os_utils.memory_folder import MEMORY_VARIABLE
 from script_clinic import run_copy_step
 from sealed_study import (
     RELEASED,

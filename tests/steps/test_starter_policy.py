@@ -6,7 +6,7 @@ import pandas as pd
 import pytest
 
 import comity
-from comity.node.client.export_detection import ProjectAsset
+from comity.libraries.export_detection import ProjectAsset
 from comity.node.coalition.initial_policy import generate_policy_files, write_missing_policy_files
 from comity.node.coalition.policy_templates import AGENT_RULE
 from command_line import run_comity

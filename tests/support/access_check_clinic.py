@@ -27,8 +27,8 @@ from comity.node.client import MaterializationRequest, NodeError, OutputSpec, Re
 from comity.node.client.command_schemas import VerificationRequest
 from comity.node.client.key_transport import KeysRequest, KeyUnwrapper, Recipient
 from comity.node.client.problems import RequestRefusedError
+from comity.node.client.subject_client import fetch_permit_values
 from comity.node.core.service import CoalitionService
-from comity.node.data_subjects.subject_client import fetch_permit_values
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.shared_files import SharedFileStore
 from comity.node.signing.context import now

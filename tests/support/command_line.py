@@ -13,9 +13,9 @@ from typing import Any
 import typer.main
 from typer.testing import CliRunner
 
+from comity.libraries.os_utils import process_lock
 from comity.node.cli.app import app
 from comity.node.cli.terminal.commands import _USAGE_ERROR
-from comity.node.os_utils import process_lock
 from node_barrier import settle_other_threads
 
 

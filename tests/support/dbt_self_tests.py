@@ -10,8 +10,8 @@ import sys
 from dataclasses import replace
 from pathlib import Path
 
-from comity.node.sql_tracing.dbt_dialects import DIALECTS
-from comity.node.sql_tracing.dbt_support import OPERATION_KINDS
+from comity.libraries.sql_tracing.dbt_dialects import DIALECTS
+from comity.libraries.sql_tracing.dbt_support import OPERATION_KINDS
 from comity.steps.dbt.governed_models import PermitEnforcer
 from comity.steps.dbt.internals import run_dbt
 from comity.steps.dbt.plan import read_plan

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
+from comity.libraries.data_subjects.subject_index import LIST_HASH_BYTES, hash_subject
 from comity.node.client import CodedReason, PermittedOutput
-from comity.node.client.permit_values import LIST_HASH_BYTES, FilterListValues, PermitValues
-from comity.node.data_subjects.subject_index import hash_subject
+from comity.node.client.permit_values import FilterListValues, PermitValues
 from permits import build_permitted_output
 
 Columns = dict[str, list[Any]]

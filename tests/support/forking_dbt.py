@@ -48,7 +48,7 @@ run_comity = distribution("comity").entry_points.select(group="console_scripts")
 
 PRELOADED_MODULES = (
     "comity.node.cli.running.dbt",
-    "comity.node.sql_tracing.tracing",
+    "comity.libraries.sql_tracing.tracing",
     "comity.steps.dbt_command.command",
     "comity.steps.enforcement.restriction",
     "pydantic.type_adapter",

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from comity.libraries.data_subjects.subject_index import SubjectSet
 from comity.node.client import (
     InputSpec,
     MaterializationRequest,
@@ -22,8 +23,7 @@ from comity.node.client import (
     StepRequest,
     StepResponse,
 )
-from comity.node.data_subjects.subject_client import upload_subject_index
-from comity.node.data_subjects.subject_index import SubjectSet
+from comity.node.client.subject_client import upload_subject_index
 from comity.protocol.serialization.identifiers import sha256
 from comity_process import PIPE, ComityProcess
 from command_line import run_comity

@@ -10,13 +10,13 @@ from typing import Final
 
 import typer
 
+from comity.libraries.data_subjects.subject_index import canonicalize_subject
 from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.formatting import format_asset_partition, format_count, format_time, shorten_id
 from comity.node.cli.terminal.options import CommonOptions
 from comity.node.cli.terminal.output import Console, print_output
+from comity.node.client.subject_client import iter_indexed_versions
 from comity.node.client.subject_index_schemas import DecisionInput, SubjectDecision, SubjectReport
-from comity.node.data_subjects.subject_client import iter_indexed_versions
-from comity.node.data_subjects.subject_index import canonicalize_subject
 from comity.node.messages.escaping import quote_if_needed
 from comity.node.node_dir.subject_indexes import search_subject_index
 from comity.protocol.errors import ConfigError

@@ -310,7 +310,7 @@ def _save_addresses_and_lock(home: NodeDirectory, addresses: list[str], listen: 
 
     Importing the node's modules takes a second or two, so `comity node start` calls this function first.
     """
-    from comity.node.os_utils.process_lock import acquire_process_lock
+    from comity.libraries.os_utils.process_lock import acquire_process_lock
 
     if not home.config.exists():
         return

@@ -17,13 +17,13 @@ from typing import Any, Final
 
 import typer
 
+from comity.libraries.os_utils.process_lock import find_listening_pid, is_node_process_running
 from comity.node.cli.terminal.errors import exit_with_error
 from comity.node.cli.terminal.output import print_warnings
 from comity.node.client.local_node import LocalNode, find_local_node_by_directory
 from comity.node.client.node_errors import NodeUnreachableError
 from comity.node.client.problems import RequestRefusedError
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.os_utils.process_lock import find_listening_pid, is_node_process_running
 from comity.protocol.errors import ConfigError
 
 POLL_INTERVAL_S: Final = 0.05

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
+from comity.libraries.os_utils.local_files import compute_digest_and_size
 from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.formatting import format_asset_partition, format_time, shorten_id
@@ -27,7 +28,6 @@ from comity.node.cli.terminal.options import (
 from comity.node.cli.terminal.output import Console, print_output, print_table, show_lines
 from comity.node.messages.escaping import quote_if_needed
 from comity.node.messages.version_states import describe_generation_jump, format_version_state
-from comity.node.os_utils.local_files import compute_digest_and_size
 from comity.protocol.bodies.engine_media_types import ENGINE_TABLE
 from comity.protocol.errors import ConfigError
 from comity.protocol.exchange.sealing import compute_salted_digest

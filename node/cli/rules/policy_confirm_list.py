@@ -37,7 +37,7 @@ def confirm_list(
     example because the list has lost more entries since the error was printed.
     """
     from comity.node.client.list_loss_schemas import ListConfirmationRequest
-    from comity.node.data_subjects.subject_client import confirm_list_loss, fetch_list_losses
+    from comity.node.client.subject_client import confirm_list_loss, fetch_list_losses
 
     signing = at.load_signing_context()
     if change:

@@ -19,6 +19,7 @@ from typing import Final
 
 import typer
 
+from comity.libraries.sql_tracing.dbt_exposures import EXPOSURE_REASON_PREFIX
 from comity.node.cli.membership.coalition_output import print_coalition_warnings
 from comity.node.cli.rules.policy_outdated_assets import fetch_known_assets
 from comity.node.cli.rules.policy_publishing import (
@@ -59,7 +60,6 @@ from comity.node.derived_state.export_entries import EXCEPTION, RETIRED, has_wil
 from comity.node.messages.escaping import quote_for_shell
 from comity.node.node_dir.private_files import read_file, write_file
 from comity.node.signing.context import SigningContext
-from comity.node.sql_tracing.dbt_exposures import EXPOSURE_REASON_PREFIX
 from comity.protocol.bodies.governance import Policy
 from comity.protocol.decision_inputs.column_classes import filter_listed_columns
 from comity.protocol.errors import ComityError, ConfigError

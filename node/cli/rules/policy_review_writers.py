@@ -10,9 +10,9 @@ from typing import Final
 
 import typer
 
+from comity.libraries.export_detection import ProjectAsset, find_direct_writers
 from comity.node.cli.rules.rule_proposals import read_project
 from comity.node.client import NodeError
-from comity.node.client.export_detection import ProjectAsset, find_direct_writers
 from comity.node.client.export_responses import ExportsResponse, ExportState
 from comity.node.client.export_schemas import DirectWriteRequest
 from comity.node.client.local_node import RULES_FOLDER

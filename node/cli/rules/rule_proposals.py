@@ -23,8 +23,8 @@ from comity.protocol.errors import ConfigError
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from comity.node.client.dbt_declaration_schemas import DbtDeclaration
-    from comity.node.client.export_detection import ProjectAsset
+    from comity.libraries.export_detection import ProjectAsset
+    from comity.libraries.sql_tracing.dbt_declaration_schemas import DbtDeclaration
     from comity.node.dev.dagster_processes import CodeLocationSummary
 
 _PROJECT_MARKER_FILES: Final = ("workspace.yaml", "definitions.py", "dg.toml", "pyproject.toml")

@@ -22,6 +22,7 @@ from comity.attestation.evaluation.inherited_classes import (
     unpack_column_classes,
 )
 from comity.attestation.evaluation.lineage import VerifiedInput
+from comity.libraries.sql_tracing.columns import ALL_COLUMNS
 from comity.node.client.column_schemas import REPLACED, ColumnCopy
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import ColumnAnnotationSpec, OutputSpec, StepRequest
@@ -30,7 +31,6 @@ from comity.node.core.heads import list_effective_heads
 from comity.node.derived_state.model_lineage import list_output_annotations
 from comity.node.derived_state.unclassified_inputs import collect_classified_keys
 from comity.node.derived_state.undeclared_columns import add_undeclared_columns
-from comity.node.sql_tracing.columns import ALL_COLUMNS
 from comity.protocol.bodies.execution import ColumnAnnotation, MaterializationRecord, PartitionGroup
 from comity.protocol.decision_inputs.column_classes import (
     PLAIN,

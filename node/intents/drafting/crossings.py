@@ -34,6 +34,7 @@ from comity.attestation.evaluation.recognition import translate_state
 from comity.attestation.evaluation.unblocking_needs import assume_needs_met
 from comity.attestation.state_machines.invalidation import get_version_findings
 from comity.attestation.state_machines.voucher_signing import VoucherChecker, build_vouched_state
+from comity.libraries.sql_tracing.columns import ALL_COLUMNS
 from comity.node.access_checks.authorization import iter_unmet_conditions
 from comity.node.access_checks.request import AccessRequest
 from comity.node.client.problems import RequestRefusedError
@@ -64,7 +65,6 @@ from comity.node.intents.drafting.filter_lists import require_withdrawal_period_
 from comity.node.intents.drafting.purposes import resolve_common_purpose
 from comity.node.messages.coded_reasons import convert_cause_to_reason
 from comity.node.messages.escaping import quote_for_shell
-from comity.node.sql_tracing.columns import ALL_COLUMNS
 from comity.protocol.bodies.contradictions import VersionSlot
 from comity.protocol.bodies.execution import Crossing, MaterializationRecord, VouchedState
 from comity.protocol.bodies.outcome import merge_reasons

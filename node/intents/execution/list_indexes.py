@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from comity.node.client.permit_values import LIST_ENTRIES_MAX
+from comity.libraries.data_subjects.subject_index import LIST_ENTRIES_MAX
 from comity.node.client.problems import RequestRefusedError, parse_hex_id
 from comity.node.client.step_schemas import MaterializationRequest
 from comity.node.core.core import CoalitionCore

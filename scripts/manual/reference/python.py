@@ -47,8 +47,7 @@ _KEY_PACKAGES: Final = (
     "steps",
     "node/client",
     "node/launching",
-    "node/sql_tracing",
-    "node/data_subjects",
+    "libraries",
 )
 """The packages that define constants for Dagster metadata keys and tags."""
 

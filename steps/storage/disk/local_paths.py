@@ -80,7 +80,7 @@ def require_writable_path(path: Path) -> None:
         `ConfigError`: if a directory, device, pipe, or socket is at either path, or the user can't write to the parent
             directory.
     """
-    from comity.node.os_utils.local_files import is_special_file
+    from comity.libraries.os_utils.local_files import is_special_file
     from comity.steps.storage.disk.asset_folder import get_sidecar_path
 
     for target in (path, get_sidecar_path(path)):

@@ -397,7 +397,7 @@ def find_construction_lines(source: str) -> list[int]:
 def test_only_verification_module_constructs_verified_records() -> None:
     constructing_files = {
         str(path.relative_to(ROOT))
-        for package in ("protocol", "attestation", "gossip", "node", "steps", "dagster_bridge")
+        for package in ("protocol", "attestation", "gossip", "libraries", "node", "steps", "dagster_bridge")
         for path in (ROOT / package).rglob("*.py")
         if "VerifiedRecord" in (source := path.read_text(encoding="utf-8"))
         and find_construction_lines(source)

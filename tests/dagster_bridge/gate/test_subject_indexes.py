@@ -22,6 +22,7 @@ from structlog.testing import capture_logs
 
 from api_calls import CODE_DIGEST, build_step_request, run_solo_node, submit_step
 from comity.dagster_bridge import GovernedDuckDBIOManager, GovernedFilesIOManager, govern
+from comity.libraries.data_subjects.subject_index import SubjectSet, canonicalize_subject
 from comity.node.client import (
     InvalidRequestError,
     MaterializationRequest,
@@ -29,13 +30,12 @@ from comity.node.client import (
     NotFoundError,
     NotPermittedError,
     StartRequest,
+    subject_client,
 )
 from comity.node.client.connections import WORKER_VARIABLES
 from comity.node.client.problems import RequestRefusedError
+from comity.node.client.subject_client import upload_subject_index
 from comity.node.client.subject_index_schemas import IndexPartRequest
-from comity.node.data_subjects import subject_client
-from comity.node.data_subjects.subject_client import upload_subject_index
-from comity.node.data_subjects.subject_index import SubjectSet, canonicalize_subject
 from comity.node.maintenance.backup import unpack_backup, write_backup
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.subject_indexes import write_index_chunk

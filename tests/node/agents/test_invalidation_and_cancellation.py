@@ -23,12 +23,12 @@ from agents import (
     unwrap_cells,
     write_asset_version,
 )
+from comity.libraries.data_subjects.subject_index import SubjectSet
 from comity.node.agents import tables as agent_tables
 from comity.node.agents.call_queue import BURST_S, THREAD_TIME_SHARE, AgentCallQueue
 from comity.node.client import MaterializationRequest, OutputSpec, StartRequest
 from comity.node.client.agent_client import CancellationToken
-from comity.node.data_subjects.subject_client import upload_subject_index
-from comity.node.data_subjects.subject_index import SubjectSet
+from comity.node.client.subject_client import upload_subject_index
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.serialization.identifiers import sha256
 from in_process_nodes import build_clean_environment

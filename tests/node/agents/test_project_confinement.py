@@ -19,6 +19,8 @@ import pytest
 
 import comity
 from agents import create_agent, create_query_member, update_node_config
+from comity.libraries.os_utils.landlock import get_landlock_version
+from comity.libraries.os_utils.memory_folder import prepare_memory_folder
 from comity.node.agents import runners
 from comity.node.agents.private_paths import list_private_paths
 from comity.node.client import PermittedOutput, ReadResponse
@@ -28,8 +30,6 @@ from comity.node.maintenance import doctor_machine
 from comity.node.maintenance.doctor_findings import DoctorContext
 from comity.node.node_dir.config import read_config
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.os_utils.landlock import get_landlock_version
-from comity.node.os_utils.memory_folder import prepare_memory_folder
 from comity.steps.agent_queries import project_loading
 from comity.steps.agent_queries.column_types import ExtractTypeConverter
 from comity.steps.agent_queries.extracts import concatenate_partitions

@@ -13,7 +13,7 @@ import pytest
 
 from agents import CredentialHolder, create_agent, create_query_member
 from comity.node.client import NodeError, OutputSpec
-from comity.node.data_subjects.subject_client import fetch_permit_values
+from comity.node.client.subject_client import fetch_permit_values
 from comity.node.node_dir.data_keys import derive_data_key, get_shared_key_path, load_shared_key
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.steps.lifecycle.errors import StepError

@@ -53,7 +53,7 @@ from comity.node.client.relation_schemas import RelationsRequest
 from comity.node.client.step_schemas import FailureRequest, InputRead, RefusalRequest
 from comity.node.client.stored_data_client import StoredDataClient
 from comity.node.client.stored_data_schemas import PartitionName
-from comity.node.data_subjects.subject_client import fetch_permit_values
+from comity.node.client.subject_client import fetch_permit_values
 from comity.node.node_dir.config import read_config
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.worker_certificates import (

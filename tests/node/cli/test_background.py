@@ -9,9 +9,9 @@ from dataclasses import replace
 
 import pytest
 
+from comity.libraries.os_utils.process_lock import find_listening_pid, is_node_process_running
 from comity.node.node_dir.config import read_config, write_config
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.os_utils.process_lock import find_listening_pid, is_node_process_running
 from comity.node.retention_rules import find_file_retention_rule
 from comity_process import PIPE, ComityProcess
 from command_line import run_comity

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import pytest
 
-from comity.node.client.export_detection import ProjectAsset, detect_export
+from comity.libraries.export_detection import ProjectAsset, detect_export
+from comity.libraries.sql_tracing.selected_columns import find_selected_columns
 from comity.node.coalition.governance_files import read_policy
 from comity.node.coalition.initial_policy import (
     generate_policy_files,
@@ -16,7 +17,6 @@ from comity.node.coalition.initial_policy import (
 )
 from comity.node.coalition.policy_project_comparison import ProjectComparison
 from comity.node.coalition.shadowed_exports import find_shadowed_exports
-from comity.node.sql_tracing.selected_columns import find_selected_columns
 from command_line import run_comity
 
 PEOPLE = ProjectAsset("people", columns=["email", "ward"])

@@ -8,7 +8,7 @@ from pathlib import Path
 import pandas as pd
 import pytest
 
-from comity.node.client.export_detection import ProjectAsset
+from comity.libraries.export_detection import ProjectAsset
 from comity.node.coalition.column_typos import KnownColumns, find_misspelled_columns, list_project_columns
 from comity.node.coalition.governance_files import read_policy
 from comity.node.coalition.initial_policy import generate_policy_files, write_missing_policy_files

@@ -14,6 +14,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from comity.libraries.os_utils.process_lock import LOCK_FILE
 from comity.node import client as client_module
 from comity.node.client import (
     InvalidRequestError,
@@ -36,7 +37,6 @@ from comity.node.client import (
 )
 from comity.node.client.launch_schemas import compute_continuation_id, is_continuation
 from comity.node.client.step_schemas import OutputSpec
-from comity.node.os_utils.process_lock import LOCK_FILE
 from comity.protocol.errors import ComityError, ConfigError, TransportError
 from fake_node import (
     FakeNode,
@@ -107,7 +107,7 @@ def test_node_not_running_error_suggests_start_command(home: Path, client: NodeC
 
 def test_starting_node_is_not_reported_as_stopped(home: Path, client: NodeClient) -> None:
     script = (
-        "import sys; from pathlib import Path; from comity.node.os_utils.process_lock import acquire_process_lock;"
+        "import sys; from pathlib import Path; from comity.libraries.os_utils.process_lock import acquire_process_lock;"
         "acquire_process_lock(Path(sys.argv[1])); print('held', flush=True); sys.stdin.read()"
     )
     arguments = [sys.executable, "-c", script, str(home / LOCK_FILE)]

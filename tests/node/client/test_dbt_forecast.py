@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from comity.node.sql_tracing.columns import split_source
-from comity.node.sql_tracing.dbt_forecast import compute_transitive_sources, predict_column_sources
-from comity.node.sql_tracing.dbt_manifest import may_retain_older_rows, read_dbt_columns
-from comity.node.sql_tracing.sources import trace_column_sources
+from comity.libraries.sql_tracing.columns import split_source
+from comity.libraries.sql_tracing.dbt_forecast import compute_transitive_sources, predict_column_sources
+from comity.libraries.sql_tracing.dbt_manifest import may_retain_older_rows, read_dbt_columns
+from comity.libraries.sql_tracing.sources import trace_column_sources
 
 STAGED = """
 with source as (select * from {{ source('shop', 'people') }}), orders as (select * from {{ ref('orders') }}),

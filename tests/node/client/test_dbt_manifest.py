@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from dagster_dbt.asset_utils import default_asset_key_fn, get_upstream_unique_ids
 
-from comity.node.sql_tracing.dbt_manifest import find_dbt_ancestors, list_dbt_tables
+from comity.libraries.sql_tracing.dbt_manifest import find_dbt_ancestors, list_dbt_tables
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import unescape_asset_names
 

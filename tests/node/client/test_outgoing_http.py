@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from comity.node.os_utils.outgoing_http import build_http_route, find_environment_proxy
+from comity.libraries.os_utils.outgoing_http import build_http_route, find_environment_proxy
 from comity.protocol.errors import ConfigError
 from proxies import enable_tls, run_proxy, serve_in_thread, use_proxy_environment
 

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 import duckdb
 import pytest
 
-from comity.node.sql_tracing.columns import ALL_COLUMNS
-from comity.node.sql_tracing.sources import trace_column_sources
+from comity.libraries.sql_tracing.columns import ALL_COLUMNS
+from comity.libraries.sql_tracing.sources import trace_column_sources
 
 # Each value is a marker: the name of its column between two signs.
 TABLES = """

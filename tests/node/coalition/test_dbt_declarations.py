@@ -6,7 +6,8 @@ import json
 
 import pytest
 
-from comity.node.client.export_detection import ProjectAsset
+from comity.libraries.export_detection import ProjectAsset
+from comity.libraries.sql_tracing.dbt_declarations import has_classified_source, read_dbt_declarations
 from comity.node.coalition.governance_files import read_policy
 from comity.node.coalition.ineffective_declarations import DeclarationChecker, format_run_warnings
 from comity.node.coalition.initial_policy import generate_policy_files, write_missing_policy_files
@@ -15,7 +16,6 @@ from comity.node.coalition.policy_mistakes import require_known_classes
 from comity.node.coalition.source_classes import collect_source_classes, propose_source_classes
 from comity.node.maintenance.production_targets import propose_production_targets, write_production_targets
 from comity.node.node_dir.config import Config, read_config, write_config
-from comity.node.sql_tracing.dbt_declarations import has_classified_source, read_dbt_declarations
 from command_line import run_comity
 
 MASK = 'mask = ["note"]'

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from comity.node.client.export_detection import ProjectAsset, get_dbt_package
+from comity.libraries.export_detection import ProjectAsset, get_dbt_package
 from comity.node.coalition.governance_files import read_policy
 from comity.node.coalition.initial_policy import generate_policy_files, write_missing_policy_files
 from comity.node.coalition.personal_column_names import detect_personal_columns

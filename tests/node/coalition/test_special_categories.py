@@ -2,8 +2,8 @@
 
 import pytest
 
+from comity.libraries.export_detection import ProjectAsset
 from comity.node.client.column_schemas import ColumnShape
-from comity.node.client.export_detection import ProjectAsset
 from comity.node.coalition.column_proposals import propose_column_decisions
 from comity.node.coalition.governance_files import read_policy
 from comity.node.coalition.initial_policy import generate_policy_files, write_missing_policy_files

@@ -6,8 +6,8 @@ import pandas as pd
 import pytest
 
 import comity
-from comity.node.client.permit_values import LIST_ENTRIES_MAX
-from comity.node.data_subjects.subject_client import fetch_list_losses
+from comity.libraries.data_subjects.subject_index import LIST_ENTRIES_MAX
+from comity.node.client.subject_client import fetch_list_losses
 from comity.node.intents.execution import list_indexes
 from comity.node.node_dir import subject_indexes
 from dagster_runs import get_step_failure

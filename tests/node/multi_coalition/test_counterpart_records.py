@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from comity.libraries.data_subjects.subject_index import SubjectSet
 from comity.node.client import (
     CodedReason,
     DiscardRequest,
@@ -21,8 +22,7 @@ from comity.node.client import (
 )
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import CheckRequest, WithheldData
-from comity.node.data_subjects.subject_client import upload_subject_index
-from comity.node.data_subjects.subject_index import SubjectSet
+from comity.node.client.subject_client import upload_subject_index
 from comity.node.intents.deciding import intent_submission
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.bodies.control_changes import CONTROL_CLAIMS_BY_SUBJECT

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 
+from comity.libraries.data_subjects.subject_index import SubjectSet
 from comity.node.client import (
     CodedReason,
     DiscardRequest,
@@ -21,8 +22,7 @@ from comity.node.client.launch_schemas import (
     LaunchStepSpec,
     RunStatusRequest,
 )
-from comity.node.data_subjects.subject_client import upload_subject_index
-from comity.node.data_subjects.subject_index import SubjectSet
+from comity.node.client.subject_client import upload_subject_index
 from comity.node.intents.deciding import joint_decision
 from comity.protocol.exchange.sidecar import decode_sidecar
 from comity.protocol.serialization.envelope import decode_record

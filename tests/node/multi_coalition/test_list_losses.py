@@ -16,7 +16,7 @@ from agents import create_agent, create_query_member
 from comity.node.client import NodeClient, OutputSpec, RoleForbiddenError
 from comity.node.client.list_loss_schemas import ListConfirmationRequest
 from comity.node.client.step_schemas import ProjectPolicyFiles
-from comity.node.data_subjects.subject_client import confirm_list_loss, fetch_list_losses
+from comity.node.client.subject_client import confirm_list_loss, fetch_list_losses
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.steps.lifecycle.errors import StepError
 from comity.steps.lifecycle.staged_output import StagedOutput

@@ -12,8 +12,8 @@ from comity.node.client import NodeError, OutputSpec, ReadRequest, StartRequest
 from comity.node.client.governance_schemas import ReleaseRequest
 from comity.node.client.launch_schemas import LaunchRequest, LaunchStepSpec
 from comity.node.client.step_schemas import CheckRequest, FailureRequest
+from comity.node.client.subject_client import fetch_permit_values
 from comity.node.core import service
-from comity.node.data_subjects.subject_client import fetch_permit_values
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.restore_history import describe_restores
 from comity.node.signing.context import now

@@ -7,11 +7,11 @@ from dataclasses import replace
 import pytest
 
 from alliances import Alliance, Region
+from comity.libraries.data_subjects.subject_index import SubjectSet
 from comity.node.client import MaterializationRequest, NodeError, OutputSpec, StartRequest
 from comity.node.client.governance_schemas import ReleaseRequest
+from comity.node.client.subject_client import fetch_permit_values, upload_subject_index
 from comity.node.clock import DAY_S, SystemClock
-from comity.node.data_subjects.subject_client import fetch_permit_values, upload_subject_index
-from comity.node.data_subjects.subject_index import SubjectSet
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.decision_inputs.masked_columns import OLDER_ROWS_SUFFIX
 from comity.protocol.serialization.identifiers import sha256

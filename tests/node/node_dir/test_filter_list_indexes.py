@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from comity.node.data_subjects import index_entries
-from comity.node.data_subjects.subject_index import (
+from comity.libraries.data_subjects import index_entries
+from comity.libraries.data_subjects.subject_index import (
     PADDED_WIDTHS_MAX,
     SubjectSet,
     build_subject_index,

@@ -28,7 +28,7 @@ from comity.node.client import (
     read_worker_access,
 )
 from comity.node.client.step_schemas import FailureRequest
-from comity.node.data_subjects.subject_client import fetch_permit_values
+from comity.node.client.subject_client import fetch_permit_values
 from command_line import run_comity
 from memory_coalition import NORTH
 from worker_host import run_worker_host

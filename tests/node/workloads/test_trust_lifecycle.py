@@ -294,7 +294,7 @@ def test_preview_workload_runs_in_its_preview_until_teardown(north, workload):
 
 def test_waits_for_a_starting_node(harness, north, workload, monkeypatch):
     north.stop()
-    monkeypatch.setattr("comity.node.os_utils.process_lock.is_node_process_running", lambda _: True)
+    monkeypatch.setattr("comity.libraries.os_utils.process_lock.is_node_process_running", lambda _: True)
     with ThreadPoolExecutor(1) as pool:
         update = pool.submit(trust, north, "--class", "data-steward")
         has_waited = not wait([update], timeout=1).done

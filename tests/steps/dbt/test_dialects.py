@@ -10,17 +10,17 @@ import sqlglot
 from hypothesis import given
 from hypothesis import strategies as st
 
-from comity.node.client import CodedReason
-from comity.node.client.export_schemas import ExportTerms
-from comity.node.sql_tracing.dbt_dialects import DIALECTS
-from comity.node.sql_tracing.dbt_support import (
+from comity.libraries.sql_tracing.dbt_dialects import DIALECTS
+from comity.libraries.sql_tracing.dbt_support import (
     GROUP,
     ModelSettings,
     explain_unsupported_column,
     explain_unsupported_obligation,
     has_this_reference,
 )
-from comity.node.sql_tracing.selected_columns import find_names_read_with_table
+from comity.libraries.sql_tracing.selected_columns import find_names_read_with_table
+from comity.node.client import CodedReason
+from comity.node.client.export_schemas import ExportTerms
 from comity.protocol.decision_inputs.value_obligations import ColumnObligation
 from comity.steps.dbt import adapters
 from comity.steps.dbt.built_relation import SqlCheckedRows

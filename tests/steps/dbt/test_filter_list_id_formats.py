@@ -15,9 +15,9 @@ import pyarrow as pa
 import pyarrow.csv
 import pytest
 
+from comity.libraries.data_subjects.subject_index import SubjectSet, build_subject_index, canonicalize_subject
 from comity.node.client import CodedReason, PermittedOutput
 from comity.node.client.permit_values import PermitValues
-from comity.node.data_subjects.subject_index import SubjectSet, build_subject_index, canonicalize_subject
 from comity.node.node_dir.data_keys import derive_data_key, ensure_data_secret
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.subject_indexes import load_filter_list_values, search_subject_index

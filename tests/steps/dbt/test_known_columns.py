@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import duckdb
 import pytest
 
-from comity.node.sql_tracing.columns import TABLE_SEPARATOR
+from comity.libraries.sql_tracing.columns import TABLE_SEPARATOR
 from comity.steps.dbt.adapters import RemoteEngine
 from comity.steps.dbt.known_columns import KnownColumns
 from comity.steps.engines.adapters.generic_dbapi import GenericDbApiEngine

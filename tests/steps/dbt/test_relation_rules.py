@@ -5,12 +5,12 @@ from types import SimpleNamespace
 
 import pytest
 
+from comity.libraries.sql_tracing.dbt_support import ModelSettings, explain_unsupported_column
+from comity.libraries.sql_tracing.selected_columns import find_names_read_with_table
 from comity.node.client import CodedReason, PermittedOutput
 from comity.node.client.export_schemas import ExportTerms
 from comity.node.client.relation_schemas import RelationsResponse, RelationWrite
 from comity.node.client.stored_data_schemas import Relation
-from comity.node.sql_tracing.dbt_support import ModelSettings, explain_unsupported_column
-from comity.node.sql_tracing.selected_columns import find_names_read_with_table
 from comity.protocol.decision_inputs.value_obligations import ColumnObligation
 from comity.steps.dbt.built_relation import open_relation
 from comity.steps.dbt.existing_relation import StoredQuery

@@ -23,9 +23,9 @@ import pyarrow.csv
 import pytest
 from dbt_common.exceptions import DbtRuntimeError
 
+from comity.libraries.data_subjects.subject_index import LIST_HASH_BYTES, hash_subject
 from comity.node.client import CodedReason, PermittedOutput
-from comity.node.client.permit_values import LIST_HASH_BYTES, FilterListValues, PermitValues
-from comity.node.data_subjects.subject_index import hash_subject
+from comity.node.client.permit_values import FilterListValues, PermitValues
 from comity.protocol.bodies.engine_media_types import is_engine_table
 from comity.steps.dbt import relation_content
 from comity.steps.dbt.built_relation import open_relation

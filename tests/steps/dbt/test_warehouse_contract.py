@@ -20,12 +20,12 @@ import msgspec
 import pytest
 
 import dbt_projects
+from comity.libraries.data_subjects.subject_index import LIST_HASH_BYTES, hash_subject
 from comity.node.client import CodedReason, PermittedOutput
 from comity.node.client.export_schemas import ExportTerms
-from comity.node.client.permit_values import LIST_HASH_BYTES, FilterListValues, PermitValues
+from comity.node.client.permit_values import FilterListValues, PermitValues
 from comity.node.client.relation_schemas import RelationsResponse, RelationWrite
 from comity.node.client.step_schemas import ClassifiedColumnKeys
-from comity.node.data_subjects.subject_index import hash_subject
 from comity.steps.dbt.adapters import build_cast
 from comity.steps.dbt.inspection_messages import INSPECT_COMMAND, RESPONSE_PREFIX, TableRequest, TableResponse
 from comity.steps.dbt.plan import DbtPlan, ModelResultsFile, write_plan

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from comity.node.client.export_detection import is_outside_exposure
+from comity.libraries.export_detection import is_outside_exposure
 from comity.protocol.errors import ConfigError
 from comity.steps.dbt_command.project import DbtProject
 

@@ -2,8 +2,8 @@
 
 import pytest
 
+from comity.libraries.sql_tracing.sources import trace_column_sources
 from comity.node.client.column_schemas import ColumnClassesRequest
-from comity.node.sql_tracing.sources import trace_column_sources
 from study_coalitions import build_policy_toml
 
 SOURCES = "sources: [{name: raw, schema: main, tables: [{name: events}]}]"

@@ -8,9 +8,9 @@ import duckdb
 import pyarrow as pa
 import pytest
 
+from comity.libraries.data_subjects.subject_index import LIST_HASH_BYTES, hash_subject
 from comity.node.client import CodedReason
-from comity.node.client.permit_values import LIST_HASH_BYTES, FilterListValues, PermitValues
-from comity.node.data_subjects.subject_index import hash_subject
+from comity.node.client.permit_values import FilterListValues, PermitValues
 from comity.steps.dbt.restricting import restrict_model_query
 from comity.steps.enforcement import masking
 from comity.steps.enforcement.checking import require_within_permit, wrap_arrow_table

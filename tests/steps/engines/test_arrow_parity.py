@@ -12,9 +12,9 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
+from comity.libraries.data_subjects.subject_index import LIST_HASH_BYTES, hash_subject
 from comity.node.client import CodedReason, PermittedOutput
-from comity.node.client.permit_values import LIST_HASH_BYTES, FilterListValues, PermitValues
-from comity.node.data_subjects.subject_index import hash_subject
+from comity.node.client.permit_values import FilterListValues, PermitValues
 from comity.protocol.decision_inputs.column_classes import compute_column_key
 from comity.protocol.decision_inputs.masked_columns import MaskedColumn, UpstreamMasking
 from comity.protocol.serialization.name_escaping import escape_column_name

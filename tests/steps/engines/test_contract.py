@@ -9,9 +9,9 @@ from datetime import UTC, datetime
 import pytest
 
 import comity
+from comity.libraries.data_subjects.subject_index import LIST_HASH_BYTES, hash_subject
 from comity.node.client import CodedReason, PermittedOutput
-from comity.node.client.permit_values import LIST_HASH_BYTES, FilterListValues, PermitValues
-from comity.node.data_subjects.subject_index import hash_subject
+from comity.node.client.permit_values import FilterListValues, PermitValues
 from comity.steps.engines.connections import connect_engine, list_engine_classes, open_table
 from comity.steps.engines.contents import measure_for_verification, measure_rows
 from comity.steps.engines.engine_base import EngineFailedError, EngineUnavailableError

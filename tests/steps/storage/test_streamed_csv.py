@@ -11,9 +11,9 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
+from comity.libraries.data_subjects.subject_index import LIST_HASH_BYTES, hash_subject
 from comity.node.client import CodedReason, PermittedOutput
-from comity.node.client.permit_values import LIST_HASH_BYTES, FilterListValues, PermitValues
-from comity.node.data_subjects.subject_index import hash_subject
+from comity.node.client.permit_values import FilterListValues, PermitValues
 from comity.steps.enforcement.restriction import restrict_table
 from comity.steps.storage.declared_columns import DeclaredColumns
 from comity.steps.storage.files.store import Files

@@ -6,8 +6,8 @@ import re
 from importlib import import_module
 from typing import Any, Final
 
-from comity.node.sql_tracing.columns import MACRO_PLACEHOLDER, UNNAMED_PREFIX
-from comity.node.sql_tracing.dbt_templates import GAP_END, GAP_START
+from comity.libraries.sql_tracing.columns import MACRO_PLACEHOLDER, UNNAMED_PREFIX
+from comity.libraries.sql_tracing.dbt_templates import GAP_END, GAP_START
 
 _GAP: Final = f"{GAP_START}[^{GAP_END}]*{GAP_END}"
 _STRING: Final = r"'[^']*'"

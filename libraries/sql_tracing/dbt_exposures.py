@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Mapping
 from typing import Any, Final
 
-from comity.node.client.export_detection import is_outside_exposure
+from comity.libraries.export_detection import is_outside_exposure
 
 EXPOSURE_REASON_PREFIX: Final = "the dbt exposure "
 

@@ -15,8 +15,7 @@ from itertools import compress
 from operator import not_
 from typing import Final
 
-from comity.node.client.permit_values import LIST_HASH_BYTES
-from comity.node.data_subjects.subject_index import HASH_BYTES, NORMALIZED_ENTRY_SUFFIX
+from comity.libraries.data_subjects.subject_index import HASH_BYTES, LIST_HASH_BYTES, NORMALIZED_ENTRY_SUFFIX
 
 GROUP_BYTES: Final = 512 * 1_024
 """The approximate size of a group of entries. Processing a group takes a few milliseconds."""

@@ -9,8 +9,8 @@ from difflib import get_close_matches
 from functools import lru_cache
 from typing import Any, Final
 
-from comity.node.client.dbt_declaration_schemas import DbtDeclaration
-from comity.node.sql_tracing.dbt_manifest import (
+from comity.libraries.sql_tracing.dbt_declaration_schemas import DbtDeclaration
+from comity.libraries.sql_tracing.dbt_manifest import (
     TABLE_RESOURCE_TYPES,
     compute_default_asset_name,
     unquote_column,

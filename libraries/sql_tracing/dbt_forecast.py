@@ -13,10 +13,10 @@ from dataclasses import replace
 from functools import lru_cache, partial
 from typing import Final
 
-from comity.node.sql_tracing.columns import ALL_COLUMNS, PLACEHOLDER_PREFIX, UNNAMED_PREFIX, SqlSources
-from comity.node.sql_tracing.dbt_gaps import fill_gaps, format_macro_call, replace_unparsable_queries
-from comity.node.sql_tracing.dbt_templates import TemplateReader
-from comity.node.sql_tracing.sources import trace_column_sources
+from comity.libraries.sql_tracing.columns import ALL_COLUMNS, PLACEHOLDER_PREFIX, UNNAMED_PREFIX, SqlSources
+from comity.libraries.sql_tracing.dbt_gaps import fill_gaps, format_macro_call, replace_unparsable_queries
+from comity.libraries.sql_tracing.dbt_templates import TemplateReader
+from comity.libraries.sql_tracing.sources import trace_column_sources
 
 CACHED_MODELS_MAX: Final = 4_096
 """The number of queries whose lineage is cached. A process traces the same models at every launch."""

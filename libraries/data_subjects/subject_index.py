@@ -23,9 +23,11 @@ from uuid import UUID
 
 import msgspec
 
-from comity.node.client.permit_values import LIST_ENTRIES_MAX, LIST_HASH_BYTES
-
 HASH_BYTES: Final = 32
+LIST_HASH_BYTES: Final = 16
+"""The size of the hash of one filter list entry."""
+LIST_ENTRIES_MAX: Final = 2_000_000
+"""The maximum number of entries in a filter list. The node and the step both keep the whole list in memory."""
 SUBJECTS_MAX: Final = 10_000_000
 """The maximum number of data subjects in one version. The step keeps all of them in memory."""
 HEADER_BYTES_MAX: Final = 4_096

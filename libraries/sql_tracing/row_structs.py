@@ -13,9 +13,9 @@ from __future__ import annotations
 from collections.abc import Container
 from typing import Any, Final
 
-from comity.node.sql_tracing.columns import PLACEHOLDER_PREFIX, UNNAMED_PREFIX
-from comity.node.sql_tracing.rewrites import strip_duplicate_suffix
-from comity.node.sql_tracing.tables import exp, find_referenced_cte, list_nodes, scopes
+from comity.libraries.sql_tracing.columns import PLACEHOLDER_PREFIX, UNNAMED_PREFIX
+from comity.libraries.sql_tracing.rewrites import strip_duplicate_suffix
+from comity.libraries.sql_tracing.tables import exp, find_referenced_cte, list_nodes, scopes
 
 _ROW_AGGREGATES: Final = (exp.ArgMax, exp.ArgMin, exp.First, exp.Last, exp.AnyValue)
 """Aggregates that return their first argument from one row. Any other argument only selects that row."""

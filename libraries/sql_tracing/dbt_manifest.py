@@ -15,13 +15,13 @@ from typing import Any, Final, cast
 
 import msgspec
 
-from comity.node.sql_tracing.columns import MACRO_PLACEHOLDER, SqlSources, split_source
-from comity.node.sql_tracing.dbt_forecast import (
+from comity.libraries.sql_tracing.columns import MACRO_PLACEHOLDER, SqlSources, split_source
+from comity.libraries.sql_tracing.dbt_forecast import (
     compute_transitive_sources,
     predict_column_sources,
     replace_jinja,
 )
-from comity.node.sql_tracing.dbt_support import ModelSettings, has_this_reference
+from comity.libraries.sql_tracing.dbt_support import ModelSettings, has_this_reference
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import sha256
 from comity.protocol.serialization.name_escaping import escape_asset_name

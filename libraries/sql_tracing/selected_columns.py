@@ -7,8 +7,8 @@ from contextlib import suppress
 from importlib import import_module
 from typing import Any
 
-from comity.node.sql_tracing.columns import PLACEHOLDER_PREFIX
-from comity.node.sql_tracing.dbt_forecast import replace_jinja
+from comity.libraries.sql_tracing.columns import PLACEHOLDER_PREFIX
+from comity.libraries.sql_tracing.dbt_forecast import replace_jinja
 
 
 def find_selected_columns(code: str, dialect: str, inputs: Mapping[str, Sequence[str]]) -> list[str]:

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, TypeAlias, cast
 
-from comity.node.sql_tracing.dbt_dialects import (
+from comity.libraries.sql_tracing.dbt_dialects import (
     DATE_KINDS,
     DIALECTS,
     LOCAL_ADAPTERS,
@@ -229,8 +229,8 @@ def _predict_own_columns(model: ModelSettings) -> set[str]:
 
     Only an incremental run has the compiled SQL that shows this exactly, and even that omits calls to `run_query`.
     """
-    from comity.node.sql_tracing.dbt_forecast import replace_jinja
-    from comity.node.sql_tracing.selected_columns import find_names_read_with_table
+    from comity.libraries.sql_tracing.dbt_forecast import replace_jinja
+    from comity.libraries.sql_tracing.selected_columns import find_names_read_with_table
 
     strings = (
         text for code in _list_blocks_with_this(model.raw_code) for text in re.findall(_JINJA_STRING, code)

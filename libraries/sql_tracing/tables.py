@@ -6,7 +6,12 @@ from collections.abc import Iterator
 from importlib import import_module
 from typing import Any, Final
 
-from comity.node.sql_tracing.columns import ALL_COLUMNS, PLACEHOLDER_PREFIX, TABLE_SEPARATOR, ColumnLookup
+from comity.libraries.sql_tracing.columns import (
+    ALL_COLUMNS,
+    PLACEHOLDER_PREFIX,
+    TABLE_SEPARATOR,
+    ColumnLookup,
+)
 
 exp: Any = import_module("sqlglot").exp
 scopes: Any = import_module("sqlglot.optimizer.scope")

@@ -1,4 +1,4 @@
-"""Traces the columns of a query with sqlglot's lineage. Call it through `node/sql_tracing/sources.py`.
+"""Traces the columns of a query with sqlglot's lineage. Call it through `libraries/sql_tracing/sources.py`.
 
 A trace is trusted only if it ends at known table columns. Otherwise, the column's sources are taken to be every column
 that the query could read.
@@ -11,14 +11,14 @@ from collections.abc import Sequence
 from importlib import import_module
 from typing import Any
 
-from comity.node.sql_tracing.columns import (
+from comity.libraries.sql_tracing.columns import (
     MACRO_PLACEHOLDER,
     PLACEHOLDER_PREFIX,
     UNNAMED_PREFIX,
     ColumnLookup,
     SqlSources,
 )
-from comity.node.sql_tracing.rewrites import (
+from comity.libraries.sql_tracing.rewrites import (
     FIELD_TABLE,
     TENTATIVE_TABLE,
     WHOLE_ROW,
@@ -28,8 +28,8 @@ from comity.node.sql_tracing.rewrites import (
     simplify_query,
     strip_duplicate_suffix,
 )
-from comity.node.sql_tracing.row_structs import expand_row_structs
-from comity.node.sql_tracing.tables import (
+from comity.libraries.sql_tracing.row_structs import expand_row_structs
+from comity.libraries.sql_tracing.tables import (
     ALL_SOURCES,
     QueryTables,
     exp,

@@ -2,8 +2,8 @@
 
 Lineage is traced for dbt models and for agents' queries. A table column is a source of a result column if its values
 can end up in the result, so columns used only in conditions, counts, or ordering are not sources. When the lineage is
-uncertain, extra sources are reported. `node/sql_tracing/tracing.py` does the work with sqlglot, which is imported on
-the first call.
+uncertain, extra sources are reported. `libraries/sql_tracing/tracing.py` does the work with sqlglot, which is imported
+on the first call.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, cast
 
-from comity.node.sql_tracing.columns import ALL_COLUMNS, ColumnLookup, SqlSources
+from comity.libraries.sql_tracing.columns import ALL_COLUMNS, ColumnLookup, SqlSources
 
 
 def trace_column_sources(
@@ -40,7 +40,7 @@ def trace_column_sources(
             safe only for a prediction that is checked later.
     """
     try:
-        from comity.node.sql_tracing.tracing import trace_with_sqlglot
+        from comity.libraries.sql_tracing.tracing import trace_with_sqlglot
 
         # pyright sees this module under two names.
         trace: Any = trace_with_sqlglot

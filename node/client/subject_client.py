@@ -17,6 +17,7 @@ from typing import Final
 
 import msgspec
 
+from comity.libraries.data_subjects.subject_index import SubjectSet, build_subject_index
 from comity.node.client.list_loss_schemas import ListConfirmationRequest, ListLoss
 from comity.node.client.node_client import NodeClient, _decode_response
 from comity.node.client.permit_values import VALUES_BYTES_MAX, PermitValues, PermitValuesRequest
@@ -28,7 +29,6 @@ from comity.node.client.subject_index_schemas import (
     IndexPartRequest,
     IndexPartResponse,
 )
-from comity.node.data_subjects.subject_index import SubjectSet, build_subject_index
 
 CHUNK_BYTES: Final = 2 * 1_048_576
 """The number of index bytes to send in one request. After base64 encoding, they are still within the node's request

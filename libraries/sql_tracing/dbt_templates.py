@@ -12,7 +12,7 @@ from functools import cache
 from importlib import import_module
 from typing import Any, Final, cast
 
-from comity.node.sql_tracing.columns import PLACEHOLDER_PREFIX
+from comity.libraries.sql_tracing.columns import PLACEHOLDER_PREFIX
 
 GAP_START: Final = "\x02"
 GAP_END: Final = "\x03"

@@ -12,8 +12,14 @@ from collections import Counter
 from collections.abc import Container, Iterable
 from typing import Any, Final
 
-from comity.node.sql_tracing.columns import MACRO_PLACEHOLDER, PLACEHOLDER_PREFIX, UNNAMED_PREFIX
-from comity.node.sql_tracing.tables import exp, find_referenced_cte, list_nodes, list_union_branches, scopes
+from comity.libraries.sql_tracing.columns import MACRO_PLACEHOLDER, PLACEHOLDER_PREFIX, UNNAMED_PREFIX
+from comity.libraries.sql_tracing.tables import (
+    exp,
+    find_referenced_cte,
+    list_nodes,
+    list_union_branches,
+    scopes,
+)
 
 TENTATIVE_TABLE: Final = f"{PLACEHOLDER_PREFIX}perhaps"
 """The placeholder table for a column that an unknown table might have. The column counts as a source only when lineage

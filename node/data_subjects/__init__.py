@@ -1,1 +1,0 @@
-"""Builds, uploads, and searches the index of data subjects: the people an asset version contains decisions about."""

@@ -1,5 +1,0 @@
-"""Analyzes SQL and dbt manifests to find a project's tables and the lineage of their columns.
-
-Both the node and the steps use this package. Its entry points are `node/sql_tracing/sources.py` and
-`node/sql_tracing/dbt_manifest.py`.
-"""
