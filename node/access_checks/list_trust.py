@@ -3,7 +3,7 @@
 A step uses a list's latest record. It is refused if there is evidence that the record lacks someone's decision:
 
 - The list may have been written after its record, for example in audit mode, or the record predates a restore.
-- A test wrote the list, or its last update failed or was rolled back.
+- A test wrote the list, or its last update got no permit, failed, or was rolled back.
 - The step's own run is about to write the list, or the step found a stored copy that differs from the record.
 - The list was last imported with `comity export --list`, but this run of the command didn't import it.
 - The list seems to have been renamed in the code, but not in the policy.
@@ -80,7 +80,7 @@ def require_trusted_lists(
                 raise _build_report_error(coalition, version, states[asset])
             if error := _find_record_error(coalition, version):
                 raise error
-            _require_no_failed_update(coalition, version)
+            _require_no_failed_update(coalition, home, version)
             _require_not_renamed(coalition, home, version, is_defined=(defined or {}).get(asset))
             _require_right_id_column(coalition, home, version)
             _require_no_notes(coalition, home, version)
@@ -174,8 +174,10 @@ def refresh_list(
 
 def needs_new_record(core: CoalitionCore, home: NodeDirectory, version: Version) -> bool:
     """Check whether a list has to be recorded again before it is trusted, even if its content hasn't changed."""
-    lookalikes = _read_history(home, version.body.asset).lookalikes
-    return version.body.generation in lookalikes or _find_record_error(core, version) is not None
+    history = _read_history(home, version.body.asset)
+    if version.body.generation in (history.refused_after, *history.lookalikes):
+        return True
+    return _find_record_error(core, version) is not None
 
 
 def _read_history(home: NodeDirectory, asset: str) -> ListHistory:
@@ -238,8 +240,10 @@ def _build_report_error(core: CoalitionCore, version: Version, state: str) -> Re
     return RequestRefusedError(STALE_LIST, message, 409, hint)
 
 
-def _require_no_failed_update(core: CoalitionCore, version: Version) -> None:
-    if has_failed_rewrite(core, version):
+def _require_no_failed_update(core: CoalitionCore, home: NodeDirectory, version: Version) -> None:
+    refused_after = _read_history(home, version.body.asset).refused_after
+    was_refused = version.header.realm == PRODUCTION and version.body.generation == refused_after
+    if was_refused or has_failed_rewrite(core, version):
         name = format_local_asset_name(core, version.body.asset)
         message = f"The last attempt to update the list {name} failed, so its record may be out of date."
         raise RequestRefusedError(STALE_LIST, message, 409, _advise_refresh(core, version))

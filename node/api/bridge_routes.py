@@ -123,6 +123,7 @@ from comity.node.intents.execution.inspection_results import remember_failed_sta
 from comity.node.intents.execution.list_indexes import require_list_within_limit
 from comity.node.intents.execution.list_uses import check_suspect_inputs, track_new_versions
 from comity.node.intents.execution.reads import list_unknown_records
+from comity.node.intents.execution.refused_lists import note_refused_lists
 from comity.node.intents.execution.relation_builds import remember_build
 from comity.node.intents.execution.stop_list import note_refused_outputs, note_stopped_step
 from comity.node.intents.execution.stop_observations import record_stop
@@ -151,6 +152,7 @@ routes = create_role_routes("bridge")
 async def submit_step(at: NodeContextParam, body: StepRequest) -> Response:
     """Submit a step's intent, or return the matching existing intent."""
     note_stop = partial(note_stopped_step, at.core, "check", body.run, body.step)
+    note_lists = partial(note_refused_lists, at.core, at.dependencies.home, body)
     assets = list[str]()
     try:
         # A worker can't add entries about the assets outside its scope.
@@ -161,7 +163,11 @@ async def submit_step(at: NodeContextParam, body: StepRequest) -> Response:
         # A client repeats its request after a server error.
         if exc.status < HTTPStatus.INTERNAL_SERVER_ERROR:
             await at.service.call(note_stop, assets, [exc.code])
+            if assets:
+                await at.service.call(note_lists)
         raise
+    if response.left_out or response.outcome in ("refuse", "defer", "held"):
+        await at.service.call(note_lists, response)
     if response.outcome == "refuse" and not response.intent:
         await at.service.call(note_stop, assets, [cause.code for cause in response.causes])
     elif response.left_out:

@@ -32,6 +32,7 @@ from comity.node.core.service import CoalitionService
 from comity.node.derived_state import held_run_lookup
 from comity.node.derived_state.evidence import has_device_evidence
 from comity.node.derived_state.step_responses import PENDING_OUTCOMES
+from comity.node.intents.execution.refused_lists import note_refused_lists
 from comity.node.intents.execution.stop_list import note_refused_steps
 from comity.node.intents.runs import held_run_updates, launches
 from comity.protocol.limits import START_MARGIN_S
@@ -82,6 +83,10 @@ async def request_launch_decisions(at: NodeContextParam, body: LaunchRequest) ->
         await service.call(launches.explain_launched_step, core, body, unit, defaults, reachable)
         for unit in body.later
     ]
+    for unit, response in pairs:
+        if response.left_out or response.outcome in ("refuse", *PENDING_OUTCOMES):
+            request = launches.build_step_request(body, unit)
+            await service.call(note_refused_lists, core, at.dependencies.home, request, response)
     missing_quorums = [cause for _, response in waiting for cause in response.causes]
     launch = LaunchResponse(decided, later, held_already, missing_quorums)
     await service.call(note_refused_steps, core, body, launch)

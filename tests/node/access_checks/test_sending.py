@@ -13,6 +13,8 @@ from agents import CredentialHolder, create_query_member
 from comity.attestation.state_machines.invalidation import ROLLBACK_DEPTH_MAX
 from comity.dagster_bridge import GovernedFilesIOManager, govern
 from comity.dagster_bridge.introspection import step_facts
+from comity.node.client import InputSpec, NodeClient, OutputSpec
+from comity.node.client.launch_schemas import LaunchRequest, LaunchStepSpec
 from shifted_clock import ShiftedClock
 from study_coalitions import (
     back_up_node,
@@ -218,6 +220,35 @@ def test_failed_update_of_a_list_stops_exports_and_uploads(shop):
     assert shop.upload("feed") == STALE
     shop.write_list(1)
     assert shop.upload("feed") == [2, 3, 4]
+
+
+@pytest.mark.quick
+def test_update_of_a_list_that_gets_no_permit_stops_exports_and_uploads(shop):
+    shop.start()
+    shop.write("feed")
+    with pytest.raises(comity.InputMissing), open_step(shop.node, inputs=["unwritten"], outputs=[PEOPLE]):
+        pytest.fail("The step got a permit.")
+    assert list_codes(shop.write, "feed") == STALE
+    assert shop.upload("feed") == STALE
+    shop.write_list(1)
+    assert shop.upload("feed") == [2, 3, 4]
+
+
+def test_run_that_gets_no_permit_at_launch_stops_the_exports_of_its_list(shop):
+    shop.start()
+    step = LaunchStepSpec("people", [OutputSpec("people")], [InputSpec("unwritten")])
+    request = LaunchRequest("dagster", "run-1", "lists", "ab" * 32, [step], purpose="study")
+    launch = NodeClient.from_directory(shop.node.home).submit_launch(request)
+    assert [response.outcome for response in launch.steps] == ["defer"]
+    assert list_codes(shop.write, "feed") == STALE
+
+
+def test_refused_test_of_a_list_stops_nothing(shop, monkeypatch):
+    shop.start()
+    with monkeypatch.context() as patch:
+        patch.delenv("COMITY_ALLOW_TEST_LISTS")
+        assert list_codes(shop.write_list, 9) == ["list_unusable"]
+    assert shop.write("feed") == [2, 3, 4]
 
 
 def test_list_that_is_older_than_its_maximum_age_stops_exports_and_uploads(shop, monkeypatch):
