@@ -25,7 +25,7 @@ def warn_about_ineffective_declarations(
         tables = read_asset_declarations(context.assets_def)
         others = sorted(written.difference(table.asset for table in tables if table.is_built))
         warnings = get_client().check_dbt_declarations(DbtDeclarationsRequest(context.run_id, tables, others))
-    except Exception as exc:  # noqa: BLE001  # neither an older node nor the project's translator may stop the step
+    except Exception as exc:  # noqa: BLE001  # neither the node nor the project's translator may stop the step
         warnings = [f"The dbt project's class declarations could not be compared with the policy: {exc}"]
     for warning in warnings:
         context.log.warning("Comity: %s", warning)

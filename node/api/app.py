@@ -15,9 +15,11 @@ from typing import Any, Final
 import msgspec
 import structlog
 from starlette.applications import Starlette
+from starlette.datastructures import MutableHeaders
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
+from starlette.types import ASGIApp, Message
 
 from comity import __version__
 from comity.node.api import (
@@ -46,6 +48,7 @@ from comity.node.api.openapi import CONVENTIONS, build_openapi_document
 from comity.node.api.operations import Operation
 from comity.node.api.viewer_routes import VIEWER_ROLE, list_viewer_operations
 from comity.node.api.worker_port import WorkerAccessMiddleware
+from comity.node.client.node_version import VERSION_HEADER
 from comity.node.client.problems import ErrorResponse, RequestRefusedError
 from comity.protocol.errors import ComityError, DecodeError, TransportError, VerificationError
 
@@ -99,7 +102,9 @@ def create_app(context: RequestContext) -> AccessControlMiddleware:
     app = build_starlette_app([*_OPERATIONS, Operation("GET", "/openapi.json", get_openapi_document)])
     app.state.desk = context
     return AccessControlMiddleware(
-        app, context.dependencies.tokens, context.dependencies.metrics_collector.count_request
+        _add_version_header(app),
+        context.dependencies.tokens,
+        context.dependencies.metrics_collector.count_request,
     )
 
 
@@ -117,7 +122,7 @@ def create_worker_app(context: RequestContext) -> WorkerAccessMiddleware:
         await (viewer_app if is_viewer else app)(scope, receive, send)
 
     return WorkerAccessMiddleware(
-        dispatch_by_role,
+        _add_version_header(dispatch_by_role),
         context.dependencies.home,
         context.core.clock,
         context.dependencies.metrics_collector,
@@ -132,6 +137,20 @@ def build_starlette_app(operations: Iterable[Operation]) -> Starlette:
         Exception: _handle_internal_error,
     }
     return Starlette(routes=[operation.route for operation in operations], exception_handlers=handlers)
+
+
+def _add_version_header(app: ASGIApp) -> ASGIApp:
+    """Wrap an application so that its responses state the node's version, which `NodeClient` checks."""
+
+    async def serve(scope: Scope, receive: Receive, send: Send) -> None:
+        async def send_with_version(message: Message) -> None:
+            if message["type"] == "http.response.start":
+                MutableHeaders(scope=message)[VERSION_HEADER] = __version__
+            await send(message)
+
+        await app(scope, receive, send_with_version)
+
+    return serve
 
 
 def _build_problem_response(status: int, problem: ErrorResponse) -> Response:

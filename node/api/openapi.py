@@ -22,6 +22,7 @@ from comity.node.api.access import BODY_BYTES_MAX
 from comity.node.api.operations import BodyContent, HandlerParameters, Operation
 from comity.node.client.coalition_choice import COALITION_HEADER
 from comity.node.client.list_filters import NEXT_PAGE_HEADER, REMAINING_COUNT_HEADER
+from comity.node.client.node_version import VERSION_HEADER
 from comity.node.client.problems import ErrorResponse
 from comity.node.client.published_names import OPERATION_NAMES, publish_references, publish_schemas
 
@@ -31,6 +32,8 @@ CONVENTIONS: Final = f"""\
   record, the record is well-formed and signed. To check whether an approval is effective, call `/v1/why/INTENT`.
 - IDs and digests are lowercase hexadecimal, and records are base64-encoded.
 - Request bodies are limited to {BODY_BYTES_MAX:,} bytes.
+- The `{VERSION_HEADER}` response header contains the node's version. Don't rely on a node that is older than your
+  program expects, because it ignores the fields that it doesn't recognize.
 - Errors have a stable `code` and a human-readable `message`.
 - If the node is in more than one coalition, set the `{COALITION_HEADER}` header to a coalition's ID or \
 percent-encoded name.

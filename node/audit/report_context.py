@@ -135,8 +135,7 @@ def request_checkpoint(signing: SigningContext) -> CheckpointResponse:
     try:
         return AuditClient(signing.create_reader_client()).request_cosignatures()
     except NodeError:
-        # The node is stopped or runs an earlier release. A verifier can work out the members, but not the other
-        # witnesses, so list those here.
+        # The node is unavailable. A verifier can work out the members, but not the other witnesses, so list those here.
         config = signing.read_config()
         witness_names = [witness.key.partition("+")[0] for witness in config.witness_outside]
         if (

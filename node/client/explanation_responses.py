@@ -259,13 +259,13 @@ class WhyResponse(TypedDict):
     """Whether a policy covers the asset, or null if the name does not refer to an asset."""
     observed: bool
     """Whether the asset is in audit mode, in which policies are not enforced."""
-    may_be_overwritten: NotRequired[bool]
+    may_be_overwritten: bool
     """Whether the asset has been in audit mode since its latest record, so that its data may differ from the record."""
-    audit_mode_sources: NotRequired[list[str]]
+    audit_mode_sources: list[str]
     """The upstream assets that have been in audit mode since they were recorded. If the asset is a database view of
     them, its rows may differ from its record.
     """
-    gaps: NotRequired[list[GapEntry]]
+    gaps: list[GapEntry]
     """The reasons to think that the asset was written after its latest record, with the blocking gaps first."""
     warnings: NotRequired[list[StoredDataWarning]]
     """Why the stored data may contain what the records say was withheld. For a run or a record, these are the warnings

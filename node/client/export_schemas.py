@@ -92,7 +92,7 @@ class ExportTerms:
         lacking = [
             key for key, names in self.handled.items() if filter_listed_columns(columns, names) != columns
         ]
-        # Older nodes omit `handled`.
+        # `handled` is empty if no policy has a `keep` list.
         return sorted(lacking or self.handled or ["", *self.shared_in])
 
     @property

@@ -563,9 +563,9 @@ class AuditModeReport(TypedDict):
     """The reasons for each asset, and how often each would have applied."""
     gaps: list[AuditModeGap]
     """The periods in which steps may have run without being observed."""
-    left_open: NotRequired[list[ClassificationGap]]
+    left_open: list[ClassificationGap]
     """The unclassified columns that probably need a class, and the assets at which classes stop propagating."""
-    enforced: NotRequired[list[str]]
+    enforced: list[str]
     """The assets that were materialized in audit mode during this period and are now enforced."""
 
 

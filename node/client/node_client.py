@@ -17,7 +17,6 @@ import os
 import shlex
 import time
 import urllib.parse
-from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, TypeVar
 
@@ -44,8 +43,11 @@ from comity.node.client.node_errors import (
     InvalidResponseError,
     InvalidTokenError,
     NodeNotRunningError,
+    NotFoundError,
+    NotPermittedError,
     parse_error_response,
 )
+from comity.node.client.node_version import VERSION_HEADER, require_current_node
 from comity.node.client.platform_tokens import FILE_PREFIX, is_awaiting_renewal, resolve_token
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import BUNDLE_BYTES_MAX, INT_MAX
@@ -397,7 +399,7 @@ class NodeClient:
         """Have the node verify an input's bytes before you deserialize them."""
         from comity.node.client.step_schemas import ReadResponse
 
-        return self._post("/v1/reads", replace(form, knows_salts=True), ReadResponse)
+        return self._post("/v1/reads", form, ReadResponse)
 
     def find_column_classes(self, form: ColumnClassesRequest) -> ColumnClassesResponse:
         """Look up the classes of an asset's columns in the active policies and in its latest records."""
@@ -906,8 +908,12 @@ class NodeClient:
             ) from exc
         finally:
             connection.close()
+        node_version = response.headers.get(VERSION_HEADER, "")
         if response.status != http.client.OK:
             problem = parse_error_response(response.status, data)
+            # Callers act on a denial. Other errors may come from a proxy or the token check, which state no version.
+            if isinstance(problem, NotFoundError | NotPermittedError | InvalidRequestError):
+                require_current_node(node_version)
             if isinstance(problem, InvalidTokenError) and self._token_file is not None:
                 # Add the token file's path to the hint, because only the client knows it.
                 hint = f"{self._token_file}: {HINTS[problem.default_code]}"
@@ -915,6 +921,7 @@ class NodeClient:
             if isinstance(problem, InvalidTokenError) and is_awaiting_renewal(self._token, token):
                 raise ExpiredTokenError(problem.message, code=problem.code, hint=problem.hint)
             raise problem
+        require_current_node(node_version)
         return data, response.headers
 
     # Aliases for the names in earlier releases.

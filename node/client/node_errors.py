@@ -72,6 +72,13 @@ class NodeCertificateError(NodeError):
     retryable = False
 
 
+class NodeOutdatedError(NodeError):
+    """The node runs an older minor version of Comity than the client. Upgrade and restart the node."""
+
+    default_code = "node_outdated"
+    retryable = False
+
+
 class InvalidTokenError(NodeError):
     """The node does not recognize the token."""
 

@@ -516,10 +516,10 @@ class MemberStatus(TypedDict):
     """Why the member is not connected, or what is wrong with its node's identity. Empty if there is no problem."""
     cure: str
     """The command that fixes the problem. Empty if there is none."""
-    relay: NotRequired[str]
-    """The member that relays the connection. Empty for a direct connection. Omitted by older nodes."""
-    dials_out: NotRequired[bool]
-    """True if this node has no address at which it can connect to the member. Omitted by older nodes."""
+    relay: str
+    """The member that relays the connection. Empty for a direct connection."""
+    dials_out: bool
+    """True if this node has no address at which it can connect to the member."""
 
 
 class WaitingIntentBrief(TypedDict):
@@ -643,16 +643,12 @@ class NodeStatus(TypedDict):
     """Why no decision is possible even if enough nodes are running, and how to fix it. Empty if there is no such
     problem.
     """
-    cannot_meet: NotRequired[list[list[str]]]
-    """The pairs of members that currently cannot reach each other, as far as this node can tell. Omitted by older
-    nodes.
-    """
-    depends_on: NotRequired[str]
-    """The member that all connections between the others currently depend on, if any. Omitted by older nodes."""
-    meeting: NotRequired[list[str]]
-    """Descriptions of `cannot_meet` and `depends_on`, with any reasons not given in `undecidable`. Omitted by older
-    nodes.
-    """
+    cannot_meet: list[list[str]]
+    """The pairs of members that currently cannot reach each other, as far as this node can tell."""
+    depends_on: str
+    """The member that all connections between the others currently depend on, if any."""
+    meeting: list[str]
+    """Descriptions of `cannot_meet` and `depends_on`, with any reasons not given in `undecidable`."""
     coalitions_out: list[UnavailableCoalition]
     """The node's other coalitions that are unavailable, excluding those that your organization chose to leave."""
     faults_tolerated: int
@@ -664,9 +660,9 @@ class NodeStatus(TypedDict):
     waiting: list[WaitingIntentBrief]
     """Your organization's five most recent waiting intents."""
     problems: NotRequired[list[HealthProblem]]
-    """The node's health problems in this coalition. Empty if it is healthy. Omitted by older nodes."""
-    log: NotRequired[LogStatus | None]
-    """The node's log, or null if the node's key has no log in this coalition. Omitted by older nodes."""
+    """The node's health problems in this coalition. Empty if it is healthy."""
+    log: LogStatus | None
+    """The node's log, or null if the node's key has no log in this coalition."""
 
 
 class CoalitionStatuses(TypedDict):

@@ -46,7 +46,6 @@ def update_share(client: NodeClient, request: ShareRequest) -> list[ShareState]:
 
 
 def update_shared_partitions(client: NodeClient, request: PartitionShareRequest) -> list[ShareState]:
-    # This needs its own route: an earlier node would ignore a new field in `ShareRequest` and stop the whole share.
     return client._post("/v1/shared-partitions", request, list[ShareState], TRANSFER_WAIT_S)
 
 

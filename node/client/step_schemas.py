@@ -527,7 +527,7 @@ class StepResponse:
     lost.
     """
     checks_evidence: bool = False
-    """Whether the node checks the `inputs` of a `StartRequest`. Releases before 0.7.0 ignore that field."""
+    """Whether the node checks the `inputs` of a `StartRequest`. It always does, but steps on 0.8.0 read this field."""
     export_inputs: list[str] = field(default_factory=list[str])
     """The fully qualified IDs of a permitted step's inputs that are this organization's exports, open or closed."""
     lists_served_assets: bool = False
@@ -614,7 +614,7 @@ class StartRequest:
     """
     following: list[StartRequest] = field(default_factory=list["StartRequest"])
     """Requests for other assets, up to `FOLLOWING_STARTS_MAX`. The node handles each as if it had been sent separately,
-    but ignores its own `following`. Releases before 0.7.0 ignore this field.
+    but ignores its own `following`.
     """
     lists: list[ListReport] = field(default_factory=list[ListReport])
     """The step's doubts about its `filter_lists`, sent with its first start. The node then refuses the start."""
@@ -673,9 +673,7 @@ class ReadRequest:
     """The version's environment, if `intent` is empty. Defaults to the environment of runs that specify no credential.
     """
     knows_salts: bool = False
-    """Set by `NodeClient.verify_input`. Older clients cannot verify a salted version and receive an error that explains
-    this.
-    """
+    """Ignored, because every supported client can verify a salted digest."""
     fetched: bool = False
     """Whether the data is a file fetched from the writer's node."""
     views: list[str] = field(default_factory=list[str])

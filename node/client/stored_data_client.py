@@ -23,7 +23,6 @@ from comity.node.client.adoption_schemas import (
 )
 from comity.node.client.derived_client import DerivedClient
 from comity.node.client.node_client import NodeClient
-from comity.node.client.node_errors import NodeError
 from comity.node.client.relation_schemas import RelationsRequest, RelationsResponse
 from comity.node.client.stored_data_schemas import PARTITIONS_PER_REQUEST_MAX, PartitionName
 
@@ -36,18 +35,13 @@ def _split_for_requests(items: Sequence[T]) -> Iterator[list[T]]:
 
 
 def fetch_relations(client: NodeClient, request: RelationsRequest) -> RelationsResponse:
-    """Look up relations for any number of outputs and inputs. A node before 0.7.0 knows of none."""
+    """Look up relations for any number of outputs and inputs."""
     outputs = [] if request.outputs is None else list(_split_for_requests(request.outputs)) or [list[str]()]
     parts = zip_longest(outputs, _split_for_requests(request.inputs), _split_for_requests(request.defined))
-    try:
-        responses = [
-            client.find_relations(replace(request, outputs=names, inputs=inputs or [], defined=defined or []))
-            for names, inputs, defined in parts
-        ]
-    except NodeError as exc:
-        if exc.code != "not_found":
-            raise
-        responses = []
+    responses = [
+        client.find_relations(replace(request, outputs=names, inputs=inputs or [], defined=defined or []))
+        for names, inputs, defined in parts
+    ]
     merged, *others = responses or [RelationsResponse()]
     for response in others:
         merged.inputs.extend(response.inputs)
@@ -80,14 +74,9 @@ class StoredDataClient(DerivedClient):
         return records
 
     def fetch_known_relations(self) -> KnownRelations:
-        """Return what the node remembers about dbt relations. A node before 0.8.0 reports none."""
+        """Return what the node remembers about dbt relations."""
         request = LatestRecordsRequest([], self.credential, with_relations=True)
-        try:
-            return self._post("/v1/latest-records", request, LatestRecordsResponse).known or KnownRelations()
-        except NodeError as exc:
-            if exc.code not in ("not_found", "form_invalid"):
-                raise
-            return KnownRelations()
+        return self._post("/v1/latest-records", request, LatestRecordsResponse).known or KnownRelations()
 
     def report_hook_writes(self, writes: Sequence[HookWrite], realm: str) -> None:
         for part in _split_for_requests(writes):

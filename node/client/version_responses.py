@@ -272,15 +272,15 @@ class Lineage(TypedDict):
     """The IDs of materialization records that this node does not have."""
     complete: bool
     """Whether `actuations` includes every version that the target was derived from."""
-    may_be_overwritten: NotRequired[bool]
+    may_be_overwritten: bool
     """Whether the asset has been in audit mode since this record, so that its data may differ from the record."""
-    audit_mode_sources: NotRequired[list[str]]
+    audit_mode_sources: list[str]
     """The upstream assets that have been in audit mode since they were recorded. If the asset is a database view of
     them, its rows may differ from its record.
     """
-    gaps: NotRequired[list[GapEntry]]
+    gaps: list[GapEntry]
     """The reasons to think that the asset was written after this record. Empty unless this is the latest version."""
-    warnings: NotRequired[list[StoredDataWarning]]
+    warnings: list[StoredDataWarning]
     """Why the stored data may contain what this record says was withheld. Empty unless this is the latest version."""
 
 

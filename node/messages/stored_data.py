@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 from comity.node.client.share_schemas import CheckLevel
 from comity.node.messages.escaping import quote_if_needed
 from comity.node.messages.inspections import describe_worst_partition, format_age
-from comity.node.messages.version_states import OVERWRITTEN_MESSAGE, describe_audit_mode_sources
+from comity.node.messages.version_states import describe_audit_mode_sources
 
 if TYPE_CHECKING:
     from comity.node.client.explanation_responses import ExportRun, WhyResponse
@@ -55,13 +55,11 @@ def _iter_undelivered(explanation: WhyResponse) -> Iterator[ExportRun]:
 
 def iter_warning_messages(response: WhyResponse | Lineage) -> Iterator[str]:
     """Yield each warning and gap of a version, with its advice."""
-    entries = (*response.get("warnings", ()), *response.get("gaps", ()))
+    entries = (*response.get("warnings", ()), *response["gaps"])
     yield from dict.fromkeys(f"{entry['message']} {entry['advice']}" for entry in entries)
-    if "gaps" not in response and response.get("may_be_overwritten"):
-        yield OVERWRITTEN_MESSAGE
     # The node doesn't know whether a version from an earlier release is a view, so it may find no gap for the sources.
-    if not response.get("may_be_overwritten") and (sources := response.get("audit_mode_sources")):
-        yield describe_audit_mode_sources(sources)
+    if response["audit_mode_sources"] and not response["may_be_overwritten"]:
+        yield describe_audit_mode_sources(response["audit_mode_sources"])
 
 
 def describe_share_check(level: CheckLevel) -> str:

@@ -18,7 +18,6 @@ DELETION_LIMITS_MESSAGE: Final = (
     " exist there."
 )
 ADOPTION_MESSAGE: Final = "Comity recorded existing data and did not observe the write."
-OVERWRITTEN_MESSAGE: Final = "The data may since have been overwritten in audit mode."
 GENERATION_JUMP_MESSAGE: Final = (
     "After a node is restored or copied, its generations (version numbers) continue from the Unix time, so that it"
     " never reuses the number of a version whose record was lost."

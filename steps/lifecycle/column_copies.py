@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING
 from comity.node.client import (
     CodedReason,
     NodeError,
-    NotFoundError,
     OutputSpec,
     PermittedOutput,
     StepResponse,
@@ -28,7 +27,6 @@ from comity.node.client.column_schemas import (
     REPLACED,
     ColumnCopy,
     ComparedClass,
-    ComparedColumns,
 )
 from comity.protocol.decision_inputs.column_classes import compute_column_key, compute_matching_keys
 from comity.protocol.serialization.name_escaping import AssetName, escape_asset_name, escape_column_name
@@ -65,9 +63,6 @@ class ColumnCopyDetector:
         self.copies = response.column_copies
         try:
             self._compared = self._client.get_compared_columns(response.intent)
-        except NotFoundError:
-            # Older releases of the node don't support detecting column copies.
-            self._compared = ComparedColumns()
         except NodeError as exc:
             raise translate_node_error(
                 StepRefused, "Cannot determine the data classes of the inputs", exc, response

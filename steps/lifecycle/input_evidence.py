@@ -10,11 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal, TypeAlias
 
-from comity.node.client import CodedReason, NodeClient, NodeError, ReadRequest, StepRequest, StepResponse
 from comity.node.client.stored_data_schemas import EvidenceKind, InputEvidence, ListReport, WriteEvidence
-from comity.protocol.serialization.name_escaping import AssetName
-from comity.steps.lifecycle.errors import ReadRefused, translate_node_error
-from comity.steps.storage.interfaces import UNBOUND
 
 if TYPE_CHECKING:
     from comity.steps.storage.store import Store
@@ -58,51 +54,3 @@ class InputFacts:
         return pending + [
             ListReport(name, "differs") for name, state in self.lists.items() if state == "differs"
         ]
-
-
-def check_evidence_for_older_node(
-    client: NodeClient, request: StepRequest, response: StepResponse, evidence: Sequence[InputEvidence]
-) -> None:
-    """Raise `ReadRefused` if an input may have a gap that a node before 0.7.0 would overlook at the start."""
-    in_audit_mode = {
-        name for asset in response.inputs_needing_hash for name in (asset, AssetName.from_id(asset).path)
-    }
-    for entry in evidence:
-        is_overwritten = entry.kind == "unhashed" and entry.asset in in_audit_mode
-        if not entry.is_waived and (
-            is_overwritten
-            or entry.writes.lost_writes
-            or _has_changed_source(client, request, response, entry)
-        ):
-            text = (
-                f"{entry.asset}, or a source of that view, may have been written after its latest record."
-                " Materialize it again. For details, upgrade the node to this step's version of Comity."
-            )
-            raise ReadRefused(text, [CodedReason("content_changed", message=text)], response)
-
-
-def _has_changed_source(
-    client: NodeClient, request: StepRequest, response: StepResponse, entry: InputEvidence
-) -> bool:
-    if not (views := entry.writes.view_sources):
-        return False
-    if any(output.asset in sources for output in request.outputs for sources in views.values()):
-        return True
-    probes = (
-        ReadRequest(
-            response.intent,
-            spec.asset,
-            UNBOUND.digest,
-            0,
-            spec.partition,
-            views=sorted(views),
-            view_sources=views,
-        )
-        for spec in request.inputs
-        if spec.asset == entry.asset
-    )
-    try:
-        answers = [client.verify_input(probe) for probe in probes]
-    except NodeError as exc:
-        raise translate_node_error(ReadRefused, f"Cannot verify {entry.asset}", exc) from exc
-    return any(answer.changed_sources and not (answer.bound and entry.kind == "hashed") for answer in answers)

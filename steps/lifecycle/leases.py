@@ -104,7 +104,7 @@ def _request_first_status(client: RetryingClient, request: LeaseRequest) -> Leas
         if request.version:
             # No intent follows a lease on a destination.
             raise
-        # Either the node is too old to have leases, or it will reject the step's intent too, and record why.
+        # The node will reject the step's intent too, and record why.
         return LeaseResponse("unneeded")
 
 

@@ -18,6 +18,7 @@ from comity.node.client import (
     StepResponse,
     WorkerAccess,
 )
+from comity.node.client.node_errors import NodeOutdatedError
 from comity.node.client.problems import GAVE_UP_WAITING, format_clause
 from comity.node.client.suspected_tests import detect_test_sign
 from comity.protocol.errors import ConfigError
@@ -204,6 +205,7 @@ def require_unenforced_step(
     - If the node is unreachable or a setting is invalid, the step runs if the node's list of governed assets shows that
       no policy is enforced for it. A worker has no local list, so it always fails if it can't reach its node.
     - If the node responds with an error other than a denial, the step runs if all of its outputs are in audit mode.
+    - If the node is outdated, the step never runs.
     """
     if isinstance(error, NodeUnreachableError | ConfigError):
         has_waited = isinstance(error, NodeUnreachableError) and isinstance(home, WorkerAccess)
@@ -212,7 +214,7 @@ def require_unenforced_step(
                 return
         what = f"Step {step} may be covered by a policy, but Comity could not get a decision"
         raise build_node_access_error(what, error) from error
-    if isinstance(error, DENIAL_ERRORS) or not is_in_audit_mode(home, outputs):
+    if isinstance(error, (*DENIAL_ERRORS, NodeOutdatedError)) or not is_in_audit_mode(home, outputs):
         raise build_submission_error(step, error) from error
 
 
@@ -254,7 +256,7 @@ def report_refusal(client: NodeClient, request: RefusalRequest) -> Sequence[str]
     Returns:
         A message for each of the request's inputs from which data was withheld.
     """
-    # Older releases of the node don't support this request.
+    # The step's own error matters more than a failure to report it.
     with contextlib.suppress(NodeError):
         return client.report_refusal(request).withheld
     return ()

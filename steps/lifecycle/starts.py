@@ -98,70 +98,100 @@ def start_outputs(
     values: PermitValues | None = None
     intent_of_values = ""
     ordered = _group_by_asset(outputs)
-    position = 0
+    remaining = ordered
     is_just_renewed = False
-    while position < len(ordered):
-        batches = _split_by_asset(ordered[position : position + ADDITIONAL_PARTITIONS_MAX + 1])
+    while remaining:
+        # 1. Build one request for as many of the remaining outputs as fit, with one batch for each asset.
+        batches = _split_by_asset(remaining[: ADDITIONAL_PARTITIONS_MAX + 1])
         keyrings = [_get_sealing_keyring(batch[0].asset, response, sealing) for batch in batches]
-        start, *following = (
-            StartRequest(
-                response.intent,
-                first.asset,
-                first.partition,
-                request.run,
-                request.resumes,
-                is_continuation,
-                [output.partition for output in others],
-                copies=first.asset in exchange_copy_assets,
-                recipient=keyring.build_recipient() if keyring else None,
-            )
-            for (first, *others), keyring in zip(batches, keyrings, strict=True)
-        )
-        start = replace(start, inputs=[] if position else list(evidence), following=following)
-        if facts is not None and not position:
-            start = replace(
-                start,
-                lists=facts.build_list_reports(),
-                may_send=facts.may_send,
-                defined_assets=facts.defined_assets,
-            )
+        starts: list[StartRequest] = []
+        for batch, keyring in zip(batches, keyrings, strict=True):
+            start = _build_start_request(request, response, batch, keyring)
+            is_copied = start.asset in exchange_copy_assets
+            starts.append(replace(start, goes_on=is_continuation, copies=is_copied))
+        start = replace(starts[0], following=starts[1:])
+
+        # 2. The first request under an intent also carries what the step knows about its inputs.
+        if len(remaining) == len(ordered):
+            start = _attach_evidence(start, evidence, facts)
+
+        # 3. Send the request, after fetching the intent's keys and lists.
         try:
             if intent_of_values != response.intent:
                 values = _fetch_keys_and_lists(client, request, response, outputs)
                 intent_of_values = response.intent
             start_response = client.start_output(start)
         except NodeError as exc:
-            has_expired = isinstance(exc, NotPermittedError) and exc.code in _EXPIRED_PERMIT_CODES
-            if is_just_renewed or not has_expired:
+            if is_just_renewed or not _has_permit_expired(exc):
                 raise _build_start_error(client, response, start.asset, exc) from exc
-            previous, response = response, _resubmit_intent(client, request, response)
+            # Try again under a new permit. Starts that were recorded under another intent don't count.
+            renewed = _renew_permit(client, request, response, outputs, exc, has_read=has_read)
+            if renewed.intent != response.intent:
+                remaining = ordered
+            response = renewed
             is_just_renewed = True
-            if not _permits_same_work(previous, response, outputs, has_read=has_read):
-                text = (
-                    f"The permit for step {request.step} expired, and the new decision is different. Run the"
-                    " step again."
-                )
-                raise StepRefused(text, [CodedReason(exc.code)], response, node_error=exc) from exc
-            if response.intent != previous.intent:
-                position = 0
             continue
+        is_just_renewed = False
+
+        # 4. Apply what the node found when it checked the start.
         if start_response.refused_if_retained:
             values = replace(values or PermitValues(), refused_if_retained=start_response.refused_if_retained)
         for warning in start_response.warnings:
             client.warn(warning)
-        for batch, keyring, first in zip(
-            batches, keyrings, (start_response, *start_response.following), strict=False
-        ):
-            for output, started in zip(batch, (first, *first.also), strict=False):
-                sealed = keyring.unwrap(started.key) if keyring and started.key else {}
+
+        # 5. Keep the outputs that the node started, which may be only the first few, and unwrap their keys.
+        started_count = 0
+        batch_responses = [start_response, *start_response.following]
+        for batch, keyring, batch_response in zip(batches, keyrings, batch_responses, strict=False):
+            for output, started in zip(batch, [batch_response, *batch_response.also], strict=False):
+                permitted = replace(output, values=values)
+                keys = _unwrap_sealing_keys(keyring, started)
                 started_outputs[get_output_slot(output)] = StartedOutput(
-                    client, response, replace(output, values=values), started, sealing_keys=sealed
+                    client, response, permitted, started, sealing_keys=keys
                 )
-                position += 1
-        is_just_renewed = False
+                started_count += 1
+        remaining = remaining[started_count:]
+
     if values is not None:
         response = replace(response, outputs=[replace(output, values=values) for output in response.outputs])
     return response, started_outputs
+
+
+def _build_start_request(
+    request: StepRequest, response: StepResponse, batch: Sequence[PermittedOutput], keyring: Keyring | None
+) -> StartRequest:
+    """Build the request that starts some partitions of one asset."""
+    first, *others = batch
+    return StartRequest(
+        intent=response.intent,
+        asset=first.asset,
+        partition=first.partition,
+        run=request.run,
+        resumes=request.resumes,
+        also=[output.partition for output in others],
+        recipient=keyring.build_recipient() if keyring else None,
+    )
+
+
+def _attach_evidence(
+    start: StartRequest, evidence: Sequence[InputEvidence], facts: InputFacts | None
+) -> StartRequest:
+    start = replace(start, inputs=list(evidence))
+    if facts is None:
+        return start
+    return replace(
+        start, lists=facts.build_list_reports(), may_send=facts.may_send, defined_assets=facts.defined_assets
+    )
+
+
+def _unwrap_sealing_keys(keyring: Keyring | None, started: StartResponse) -> KeysByHeader:
+    if keyring and started.key:
+        return keyring.unwrap(started.key)
+    return {}
+
+
+def _has_permit_expired(error: NodeError) -> bool:
+    return isinstance(error, NotPermittedError) and error.code in _EXPIRED_PERMIT_CODES
 
 
 def get_output_slot(output: PermittedOutput) -> AssetPartitionKey:
@@ -236,8 +266,7 @@ def _fetch_keys_and_lists(
     try:
         values = fetch_permit_values(client, response.intent)
     except DENIAL_ERRORS as exc:
-        # A denial may concern the keys and lists of other outputs. Older node releases also deny the request if there
-        # are no keys or lists.
+        # A denial may concern the keys and lists of other outputs.
         if is_needed or exc.code == KEYS_DIFFER:
             raise
         return None
@@ -246,13 +275,26 @@ def _fetch_keys_and_lists(
     return values if is_needed else None
 
 
-def _resubmit_intent(client: RetryingClient, request: StepRequest, previous: StepResponse) -> StepResponse:
+def _renew_permit(
+    client: RetryingClient,
+    request: StepRequest,
+    previous: StepResponse,
+    outputs: Sequence[PermittedOutput],
+    expiry: NodeError,
+    *,
+    has_read: bool,
+) -> StepResponse:
+    """Resubmit the intent after the error `expiry`, and raise `StepError` unless the same work is permitted."""
     try:
-        return client.submit_step(request)
+        response = client.submit_step(request)
     except NodeError as exc:
         raise translate_node_error(
             StepRefused, f"Cannot request a new permit for step {request.step}", exc, previous
         ) from exc
+    if not _permits_same_work(previous, response, outputs, has_read=has_read):
+        text = f"The permit for step {request.step} expired, and the new decision is different. Run the step again."
+        raise StepRefused(text, [CodedReason(expiry.code)], response, node_error=expiry) from expiry
+    return response
 
 
 def wait_for_renewed_permit(

@@ -47,7 +47,7 @@ from comity.steps.lifecycle.errors import (
     translate_node_error,
 )
 from comity.steps.lifecycle.exports import StepExports, report_table_columns
-from comity.steps.lifecycle.input_evidence import InputFacts, check_evidence_for_older_node
+from comity.steps.lifecycle.input_evidence import InputFacts
 from comity.steps.lifecycle.keys import Keyring
 from comity.steps.lifecycle.permit_requests import PERMITTED_OUTCOMES, report_refusal, request_new_permit
 from comity.steps.lifecycle.reading import decrypt_version, read_verified_version
@@ -449,8 +449,6 @@ class StepLifecycle:
         self._compare_stored_lists()
         governed = filter(self.should_verify_input, sorted({entry.asset for entry in self.request.inputs}))
         evidence = self.input_facts.build_evidence(governed, input_kinds)
-        if not self.response.checks_evidence:
-            check_evidence_for_older_node(self.client, self.request, self.response, evidence)
         # Fetch the keys now, because they are provided only under a valid permit, and a long step outlasts its permit.
         self._fetch_keys()
         self.response, self._started_outputs = start_outputs(
@@ -752,7 +750,7 @@ class StepLifecycle:
         """Report that the step won't record its remaining outputs. Only a step that continues waits for the node."""
         response = self._rejected_second_decision or self.response
         if response.permit:
-            # Older releases of the node don't support this request.
+            # The step's own error matters more than a failure to report it.
             with contextlib.suppress(NodeError):
                 failure = FailureRequest(response.intent, self.request.run, list(codes), dict(by_asset or {}))
                 (self.client if SUPERSEDED in codes else RetryingClient(self.client, 0.0)).report_failure(

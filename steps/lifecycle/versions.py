@@ -145,8 +145,7 @@ def record_and_commit(
             count = _record_batch(storage, versions[recorded_count : recorded_count + batch_max], elapsed_ms)
             recorded_count += count
             if count == 1:
-                # Either the node is rejecting the next version, and gives its reason only if that version is sent
-                # alone, or the node runs an older release.
+                # The node is rejecting the next version, and gives its reason only if that version is sent alone.
                 batch_max = 1
     except BaseException:
         with contextlib.suppress(FileError, StepError):

@@ -11,7 +11,7 @@ from contextlib import ExitStack
 from dataclasses import replace
 from typing import Any
 
-from comity.node.client import NodeError, NotFoundError, PermittedOutput
+from comity.node.client import NodeError, PermittedOutput
 from comity.node.client.step_schemas import DatasetLocation, TableReadRequest
 from comity.node.client.stored_data_schemas import WriteEvidence
 from comity.protocol.errors import ConfigError
@@ -259,9 +259,6 @@ def _find_undeclared_assets(lifecycle: StepLifecycle, dataset: DatasetLocation |
     outputs = sorted({entry.asset for entry in lifecycle.request.outputs})
     try:
         return lifecycle.client.find_undeclared_assets(TableReadRequest(dataset, inputs, outputs)).undeclared
-    except NotFoundError:
-        # Older releases of the node don't support this request.
-        return []
     except NodeError as exc:
         raise translate_node_error(
             WriteRefused, "Cannot look up the tables that the query reads", exc

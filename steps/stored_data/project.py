@@ -28,7 +28,7 @@ from comity.node.client.descriptions import AssetDescription
 from comity.node.client.stored_data_client import StoredDataClient
 from comity.node.client.stored_data_schemas import PartitionName, WriteEvidence
 from comity.node.client.version_responses import SkippedAsset
-from comity.protocol.errors import ComityError, ConfigError
+from comity.protocol.errors import ComityError
 from comity.steps.dbt.live_tables import LiveTables
 from comity.steps.enforcement.export_checks import format_column_names, looks_like_email
 from comity.steps.evidence.measurement import CodeMeasurement
@@ -269,16 +269,9 @@ class StoredProject(ABC):
     def _list_partitions(self, assets: Iterable[SelectedAsset]) -> list[SelectedPartition]:
         """List the partitions that have a record or that may have data."""
         slots = [(asset, *entry) for asset in assets for entry in self.list_partition_keys(asset).items()]
-        try:
-            records = self.records.list_latest_records(
-                [PartitionName(asset.name, key) for asset, key, _ in slots]
-            )
-        except NodeError as exc:
-            if exc.code != "not_found":
-                raise
-            raise ConfigError(
-                "The node runs an older version of Comity. Upgrade and restart it first."
-            ) from exc
+        records = self.records.list_latest_records(
+            [PartitionName(asset.name, key) for asset, key, _ in slots]
+        )
         return [
             SelectedPartition(asset, key, record)
             for (asset, key, is_known), record in zip(slots, records, strict=True)

@@ -22,7 +22,6 @@ from comity.node.client import (
     MaterializationRequest,
     NodeError,
     ReadRequest,
-    ReadResponse,
     ReleaseRequest,
     StartRequest,
 )
@@ -361,9 +360,6 @@ def test_step_without_salt_support_is_refused_and_leaks_no_digest(study_harness)
     version = north.get_latest_version("released")
     request = ReadRequest("", "released", version["digest"], version["size"])
     assert north.bridge.verify_input(request).admitted
-    assert [cause.code for cause in north.bridge._post("/v1/reads", request, ReadResponse).causes] == [
-        "salt_needed"
-    ]
 
     @dg.asset
     def released() -> object:

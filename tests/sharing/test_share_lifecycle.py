@@ -186,7 +186,7 @@ def test_stop_discards_an_upload_in_progress(study, monkeypatch):
     assert count_files(study, "large") == 0
 
 
-def test_invalid_request_or_older_node_changes_nothing(study, monkeypatch):
+def test_invalid_request_changes_nothing(study):
     study.north.comity("share", "kept")
     study.release(1, comity.Asset("kept", partition="a"))
     for arguments in (
@@ -197,11 +197,6 @@ def test_invalid_request_or_older_node_changes_nothing(study, monkeypatch):
         [],
     ):
         study.north.comity("share", *arguments, "--stop", "--partition", "a", status=2)
-    original_post = NodeClient._post
-    monkeypatch.setattr(
-        NodeClient, "_post", lambda self, path, *rest: original_post(self, f"{path}-unknown", *rest)
-    )
-    assert "pgrade" in study.north.run_for_output("share", "kept", "--stop", "--partition", "a", status=2)
     assert count_files(study, "kept") == 1
 
 

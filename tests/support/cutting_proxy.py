@@ -16,6 +16,7 @@ from dataclasses import dataclass, field, replace
 from typing import Literal
 
 from comity.node.client import WorkerAccess
+from comity.node.client.node_version import VERSION_HEADER
 from comity.node.node_dir.node_directory import NodeDirectory
 
 CutPoint = Literal["before", "after", "within"]
@@ -70,6 +71,7 @@ class CuttingProxy:
                 if cut == "after":
                     return
                 self.send_response(response.status)
+                self.send_header(VERSION_HEADER, response.getheader(VERSION_HEADER, ""))
                 self.send_header("Content-Length", str(len(data)))
                 self.end_headers()
                 self.wfile.write(data[: len(data) // 2] if cut == "within" else data)

@@ -21,6 +21,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from comity import __version__
 from comity.node.client.adoption_schemas import (
     AdoptionPlan,
     AdoptionPlanRequest,
@@ -41,7 +42,9 @@ from comity.node.client.launch_schemas import (
     LaunchResponse,
     RunStatusRequest,
 )
+from comity.node.client.node_version import VERSION_HEADER
 from comity.node.client.problems import ErrorResponse
+from comity.node.client.relation_schemas import RelationsResponse
 from comity.node.client.step_schemas import (
     CheckRequest,
     CheckResponse,
@@ -61,6 +64,7 @@ from comity.node.client.step_schemas import (
     StartResponse,
     StepRequest,
     StepResponse,
+    TableReadResponse,
 )
 from comity.node.intents.runs.launches import build_step_request
 
@@ -167,6 +171,8 @@ class FakeNode:
     """A hook that is called while the node records the result of a check."""
     releases: Callable[[ReleaseRequest], ReleaseResponse] = lambda _: ReleaseResponse(allowed=True)
     """Decides whether partners may receive a copy."""
+    version: str = __version__
+    """The version that responses state. If it is empty, they state none, like those of 0.8.0."""
     raw: bytes | None = None
     """If set, the body that is returned for every request instead of a valid response."""
     status: int = 200
@@ -254,6 +260,12 @@ class FakeNode:
         if method == "GET" and path.startswith("/v1/steps/"):
             self.calls.append((f"/v1/steps/:{query}", None))
             return self._decide(self._step_requests[path.removeprefix("/v1/steps/")])
+        if method == "GET" and path == "/v1/out-of-date":
+            return []
+        if path == "/v1/relations":
+            return RelationsResponse()
+        if path == "/v1/table-reads":
+            return TableReadResponse([])
         if method == "GET" and path == "/v1/launches/held":
             return self.held_run_ids
         if method == "GET" and path.partition("?")[0] == "/v1/partner-assets":
@@ -424,6 +436,8 @@ class _Handler(http.server.BaseHTTPRequestHandler):
                 problem = ErrorResponse(code="form_invalid", message=str(exc))
                 status, data = 422, msgspec.json.encode(problem)
         self.send_response(status)
+        if node.version:
+            self.send_header(VERSION_HEADER, node.version)
         self.send_header("Content-Type", "application/json")
         self.send_header("Content-Length", str(len(data)))
         self.end_headers()

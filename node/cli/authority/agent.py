@@ -93,8 +93,7 @@ def list_agents(at: CommonOptions) -> None:
 
 
 def _format_credential_state(row: AgentCredential) -> str:
-    # Nodes on earlier releases don't report whether a credential is waiting for a restore to be confirmed.
-    if row["state"] == "in force" and row.get("unconfirmed"):
+    if row["state"] == "in force" and row["unconfirmed"]:
         return "waiting for node restore --confirm"
     if row["suspended_until"]:
         return f"suspended until {format_time_to_minute(row['suspended_until'])}"

@@ -149,7 +149,6 @@ def print_dry_run_result(out: Console, response: ExplainResponse, *, is_store_as
         out.print(
             "  once these requirements are met, the step would run" if is_whole else f"  {unblock_text}"
         )
-        # Older nodes don't report what they would permit once the step is unblocked.
         for permitted in response.lifted[number : number + 1]:
             _print_outputs(out, permitted, "    ")
 

@@ -190,13 +190,7 @@ def _run_subject_search(at: CommonOptions, subject: str, what: str) -> None:
 
 
 def _fetch_explanation(at: CommonOptions, what: str, column: str) -> WhyResponse:
-    explanation = at.load_signing_context().create_reader_client().get_explanation(what, column)
-    if column and not explanation["column"]:
-        raise ConfigError(
-            "The node is running an older version of Comity that does not support --column. Restart the"
-            f" node, or pass {what}.{column} as the argument instead."
-        )
-    return explanation
+    return at.load_signing_context().create_reader_client().get_explanation(what, column)
 
 
 def _explain_across_coalitions(
@@ -613,10 +607,9 @@ def _print_intent_explanation(
         out.print(f"  {sentence}")
     _print_approvals(out, intent["approvals"])
     has_failed = bool(list_failure_messages(request, explanation["refused"]))
-    # Nodes on earlier releases don't report the written versions.
     written = [
         row
-        for row in request.get("written", ())
+        for row in request["written"]
         if explanation["what"] != "asset" or row["asset"] == explanation["name"]
     ]
     if (

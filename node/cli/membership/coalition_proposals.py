@@ -362,8 +362,7 @@ def _print_proposal(out: Console, signing: SigningContext, proposal: Any) -> Non
             < proposal["needed"]
         ):
             out.print("The proposal cannot collect enough signatures unless a member that declined signs it.")
-    # Nodes that run an earlier release don't return the `awaited` key.
-    if proposal.get("awaited"):
+    if proposal["awaited"]:
         out.print(
             "Not enough nodes have participated in the ballot. Waiting for:"
             f" {', '.join(proposal['awaited'])}."

@@ -182,8 +182,8 @@ def _describe_departure_effects(signing: SigningContext, member: str) -> list[st
             " no longer vote on its intents."
         ),
     ]
-    # A node that runs an earlier release doesn't check for missing evidence.
-    if (count := impact.get("missing_evidence")) != 0:
+    count = impact["missing_evidence"]
+    if count != 0:
         problem = "could not check whether it has all evidence for past decisions"
         if count:
             problem = f"lacks the evidence for {format_count(count, 'record')}"

@@ -171,7 +171,7 @@ def _is_member(status: NodeStatus) -> bool:
 
 
 def _is_disk_reverted(status: NodeStatus) -> bool:
-    return (log := status.get("log")) is not None and log["set_back"]
+    return (log := status["log"]) is not None and log["set_back"]
 
 
 def _is_wait_condition_met(status: NodeStatus, until: str) -> bool:
@@ -261,7 +261,7 @@ def _explain_not_voting(members_to_sync: int) -> str:
 def _print_voting_blockers(out: Console, status: NodeStatus) -> None:
     if status.get("undecidable"):
         out.print(f"No decisions can be made: {status['undecidable']}")
-    for message in status.get("meeting", ()):
+    for message in status["meeting"]:
         out.print(f"Connections: {message}")
     if not status["votes"] and not _is_disk_reverted(status):
         out.print(_explain_not_voting(status["quorum"] - 1))
@@ -275,7 +275,7 @@ def _print_voting_blockers(out: Console, status: NodeStatus) -> None:
 
 
 def _describe_reachability(member: MemberStatus) -> str:
-    if relay := member.get("relay"):
+    if relay := member["relay"]:
         return f"via {relay}"
     return "this node" if member["self"] else "yes" if member["connected"] else "no"
 
@@ -314,7 +314,7 @@ def _print_node_status(out: Console, status: NodeStatus) -> None:
     unreachable_members = [
         member["member"]
         for member in status["members"]
-        if not (member["connected"] or member["problem"] or member.get("dials_out"))
+        if not (member["connected"] or member["problem"] or member["dials_out"])
     ]
     if unreachable_members:
         out.print(f"Ask {' and '.join(unreachable_members)} to check that their node is running.")
@@ -340,7 +340,7 @@ def _print_node_status(out: Console, status: NodeStatus) -> None:
         out.print(f"Problem: {problem['sentence']}")
         if problem["command"]:
             out.print(f"  {problem['command']}")
-    if log := status.get("log"):
+    if log := status["log"]:
         _print_log_status(out, log)
     _print_intent_summary(out, status)
 

@@ -111,7 +111,7 @@ def _print_uses(out: Console, uses: AssetUses, own_member: str) -> None:
         out.print(
             f"{uses['uses_more']} more uses are not shown. Narrow the time range with --since and --before."
         )
-    if any(use["without_result"] > use.get("unconfirmed", 0) for use in uses["uses"]):
+    if any(use["without_result"] > use["unconfirmed"] for use in uses["uses"]):
         out.print(
             '"Without a result" means that one of your steps wrote nothing, or that this node has not'
             " received a partner's result."
@@ -151,8 +151,8 @@ def _print_uses(out: Console, uses: AssetUses, own_member: str) -> None:
 
 
 def _format_basis(row: Mapping[str, object]) -> str:
-    """Format a row's basis as a suffix. A node that runs an older release reports none."""
-    label = _BASIS_LABELS.get(str(row.get("basis")))
+    """Format a row's basis as a suffix."""
+    label = _BASIS_LABELS.get(str(row["basis"]))
     return f" ({label})" if label else ""
 
 
@@ -163,7 +163,7 @@ def _format_subject(subject: str, own_member: str) -> str:
 def _format_use_row(use: AssetUse, own_member: str) -> tuple[str, ...]:
     who = _format_subject(use["who"], own_member) or f"someone at {use['member']}"
     kind = f" ({use['kind']})" if use["kind"] else ""
-    unconfirmed = use.get("unconfirmed", 0)
+    unconfirmed = use["unconfirmed"]
     counts = {
         "without a result": use["without_result"] - unconfirmed,
         "not known to have started": unconfirmed,
@@ -175,7 +175,7 @@ def _format_use_row(use: AssetUse, own_member: str) -> tuple[str, ...]:
         shorten_asset_name(use["asset"], own_member),
         steps,
         format_time_to_minute(use["last"]),
-        use.get("basis", "-"),
+        use["basis"],
     )
 
 

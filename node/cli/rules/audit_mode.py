@@ -133,8 +133,7 @@ def _switch_audit_mode(at: CommonOptions, patterns: list[str], *, enable: bool) 
         f"No policy covers {unescape_asset_names(name)}. Check that the name is correct."
         for name in uncovered
     ]
-    # Another command may have changed the setting in the meantime. A node that runs an earlier release doesn't sign the
-    # setting.
+    # Another command may have changed the setting in the meantime.
     is_unsigned = "signed" in governed_file and tuple(governed_file["signed"]) not in (
         setting.patterns,
         read_audit_mode_patterns(home.path).patterns,
@@ -296,7 +295,7 @@ def print_audit_mode_report(out: Console, report: AuditModeReport) -> None:
             f"Nothing was recorded from {format_time(gap['first'])} to {format_time(gap['last'])}, because the node was"
             " down or no assets were in audit mode."
         )
-    if enforced := report.get("enforced"):
+    if enforced := report["enforced"]:
         out.print(
             f"These assets ran in audit mode earlier and are now enforced: {format_truncated_list(enforced)}."
         )
@@ -314,7 +313,7 @@ def print_audit_mode_report(out: Console, report: AuditModeReport) -> None:
         similar[repr([_GROUPING_KEY(entry) for entry in asset_entries])].append(asset_entries)
     for group in sorted(similar.values(), key=lambda group: _rank_by_worst_outcome(group[0])):
         _print_asset_group(out, group)
-    if policy_gaps := report.get("left_open"):
+    if policy_gaps := report["left_open"]:
         out.print()
         print_policy_gaps(out, policy_gaps)
 

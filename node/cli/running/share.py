@@ -22,7 +22,6 @@ from comity.protocol.serialization.name_escaping import AssetName, unescape_asse
 if TYPE_CHECKING:
     from comity.node.client import NodeClient
     from comity.node.client.share_schemas import (
-        PartitionShareRequest,
         ShareRecipient,
         ShareRequest,
         ShareState,
@@ -104,7 +103,7 @@ def share(
         at.coalition
     )
     if partition:
-        states = _update_partitions(client, PartitionShareRequest(asset, partition, stop))
+        states = share_client.update_shared_partitions(client, PartitionShareRequest(asset, partition, stop))
     elif asset:
         request = ShareRequest(asset, to or [], stop, may_widen=yes)
         states = _update_share(client, request, can_prompt=_is_terminal() and not at.as_json)
@@ -132,20 +131,6 @@ def _update_share(client: NodeClient, request: ShareRequest, *, can_prompt: bool
             raise
         require_confirmation(f"{exc.message} Continue?")
     return share_client.update_share(client, replace(request, may_widen=True))
-
-
-def _update_partitions(client: NodeClient, request: PartitionShareRequest) -> list[ShareState]:
-    from comity.node.client import NodeError, share_client
-
-    try:
-        return share_client.update_shared_partitions(client, request)
-    except NodeError as exc:
-        if exc.code != "not_found":
-            raise
-        raise ConfigError(
-            "--partition requires a node that runs Comity 0.7.0 or later. Nothing was changed. Upgrade and"
-            " restart the node, and run the command again."
-        ) from exc
 
 
 def _format_stopped_partitions(state: ShareState) -> Iterator[str]:

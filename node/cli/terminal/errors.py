@@ -149,8 +149,11 @@ def get_exit_status(exc: ComityError) -> int:
         RoleForbiddenError,
     )
     from comity.node.client.coalition_choice import AMBIGUOUS_COALITION_CODE, UNKNOWN_COALITION_CODE
+    from comity.node.client.node_errors import NodeOutdatedError
     from comity.node.launching.dagster_webserver import OrchestratorUnreachableError
 
+    if isinstance(exc, NodeOutdatedError):
+        return USAGE
     if isinstance(exc, NodeUnreachableError | OrchestratorUnreachableError | DeviceError):
         return UNREACHABLE
     if isinstance(

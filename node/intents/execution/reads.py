@@ -225,14 +225,6 @@ def _compare_with_record(
     if (version.body.asset, version.body.partition) != (asset, request.partition):
         return _build_wrong_partition_rejection(version.body, asset, request.partition)
     content = version.body.content
-    if content.salted and not request.knows_salts:
-        message = (
-            f"{asset} has a salted digest, which this step cannot verify. Upgrade Comity in the step's"
-            " environment"
-        )
-        return ReadResponse(
-            False, expected.hex(), [CodedReason("salt_needed", {"asset": asset}, message=message)]
-        )
     if request.fetched:
         file = version.body.shared or content
         is_changed = not get_transfer_media_type(version.body) or (file.digest, file.size) != (

@@ -20,7 +20,6 @@ import hashlib
 import logging
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
-from http import HTTPStatus
 from pathlib import Path
 from typing import Final
 from urllib.parse import quote
@@ -29,7 +28,6 @@ from comity.node.client import (
     CodedReason,
     NodeClient,
     NodeError,
-    NotFoundError,
     PublicationRequest,
     RefusalRequest,
     ReleaseRequest,
@@ -388,11 +386,6 @@ def _request_release(client: NodeClient, request: ReleaseRequest) -> ReleaseResp
     try:
         return client.check_release(request)
     except NodeError as exc:
-        if isinstance(exc, NotFoundError) and exc.message == HTTPStatus.NOT_FOUND.phrase:
-            # A node that runs an older Comity release lacks this endpoint and responds with exactly this message. Its
-            # policy has no release rules. Any other 404, such as from a proxy or from a node that doesn't have the
-            # version, allows nothing.
-            return ReleaseResponse(True)
         recipient = "all members" if member == ALL_PARTNERS else member
         message = (
             f"no decision could be obtained on releasing it to {recipient} ({exc}); the next run that reads the"

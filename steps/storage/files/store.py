@@ -13,7 +13,7 @@ from itertools import product, takewhile
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
-from comity.node.client import NodeClient, NotFoundError
+from comity.node.client import NodeClient
 from comity.node.client.governance_schemas import OutOfDateVersion
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import AssetName, AssetPartitionKey, split_asset_name
@@ -303,10 +303,8 @@ class Files(Store):
         slots = defaultdict[AssetPartitionKey, dict[int, OutOfDateVersion]](dict)
         if not shared.locations:
             return
-        # A node that runs an older Comity release doesn't track out-of-date versions.
-        with contextlib.suppress(NotFoundError):
-            for version in client.list_out_of_date_versions("exchange"):
-                slots[AssetPartitionKey(version.asset, version.partition)][version.generation] = version
+        for version in client.list_out_of_date_versions("exchange"):
+            slots[AssetPartitionKey(version.asset, version.partition)][version.generation] = version
         # Deletions that can't be recorded reappear on every call. In a fixed order, they could use up the whole time
         # limit.
         shuffled = random.sample(list(slots.items()), len(slots))

@@ -15,7 +15,6 @@ import trio
 from api_calls import create_approver, publish_automation_credential
 from comity.dagster_bridge import GovernedFilesIOManager, govern
 from comity.dagster_bridge.gate.failures import WriteRefused
-from comity.node.api.app import build_starlette_app
 from comity.node.client import NodeClient
 from comity.node.client.node_errors import parse_error_response
 from comity.node.client.problems import ErrorResponse
@@ -82,24 +81,11 @@ class Clinic:
         return [refusal["message"] for refusal in explanation["refused"]]
 
 
-async def fetch_unknown_path_body() -> bytes:
-    """The body with which a node answers requests to a path that it does not have."""
-    sent: list[Any] = []
-
-    async def send(message: Any) -> None:
-        sent.append(message)
-
-    scope = {"type": "http", "method": "POST", "path": "/v1/releases", "headers": [], "query_string": b""}
-    await build_starlette_app([])(scope, trio.sleep_forever, send)
-    assert sent[0]["status"] == 404
-    return bytes(sent[1]["body"])
-
-
-@pytest.mark.parametrize("who", ["an earlier release", "a proxy", "a node without the version"])
-async def test_404_allows_copy_only_from_node_without_release_support(tmp_path: Path, who: str) -> None:
+@pytest.mark.parametrize("who", ["a node without the route", "a proxy", "a node without the version"])
+def test_404_never_allows_a_copy(tmp_path: Path, who: str) -> None:
     not_found_error = ErrorResponse("not_found", "no version 5757 of this organization is held here")
     response_bodies = {
-        "an earlier release": await fetch_unknown_path_body(),
+        "a node without the route": msgspec.json.encode(ErrorResponse("not_found", "Not Found")),
         "a proxy": b"<html><title>404 Not Found</title></html>",
         "a node without the version": msgspec.json.encode(not_found_error),
     }
@@ -119,14 +105,10 @@ async def test_404_allows_copy_only_from_node_without_release_support(tmp_path: 
         parse_shared_locations(str(tmp_path / "shared")),
     )
     copied = copies.write_copies(StubNodeClient(tmp_path / "node.sock", "token"), "57" * 32, b"rows", b"")
-    if who == "an earlier release":
-        assert (tmp_path / "shared" / "copy").read_bytes() == b"rows"
-        assert not copied.refusal_causes
-    else:
-        assert not (tmp_path / "shared").exists()
-        assert [cause.code for cause in copied.refusal_causes] == ["copy_undecided"]
-        # It is due: the next run that reads it asks again.
-        assert copies.needs_copying(b"", recovered=False)
+    assert not (tmp_path / "shared").exists()
+    assert [cause.code for cause in copied.refusal_causes] == ["copy_undecided"]
+    # It is due: the next run that reads it asks again.
+    assert copies.needs_copying(b"", recovered=False)
 
 
 @pytest.mark.slow

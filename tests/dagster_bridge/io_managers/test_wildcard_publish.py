@@ -127,15 +127,12 @@ async def test_asset_published_by_wildcard_is_reported_with_data_class(temp_dir:
             assert await pipeline.read_findings() == {}
 
 
-def test_run_succeeds_when_node_lacks_publication_endpoints(node: FakeNode, tmp_path: Path) -> None:
-    """An older one, say. The run says it all the same."""
-
+def test_run_succeeds_when_node_rejects_publication_report(node: FakeNode, tmp_path: Path) -> None:
     def raise_not_found(request: Any) -> Any:
         raise ScriptedApiError(404, "not_found", "Not Found")
 
     node.default_decision = decide_execute
     node._publish = raise_not_found
-    node.releases = raise_not_found
     result = materialize(node, build_patients_asset(), resources=build_resources(tmp_path, "*"))
     assert result.success
     assert (tmp_path / "exchange" / NORTH / "patients.parquet").exists()

@@ -10,10 +10,8 @@ import pytest
 from dagster_dbt import DbtCliResource, dbt_assets
 
 from comity.dagster_bridge import govern
-from comity.node.api import lease_routes
 from comity.node.client import OutputSpec, StartRequest
 from comity.node.client.lease_schemas import LeaseEndRequest, LeaseRequest
-from comity.node.client.problems import RequestRefusedError
 from comity.node.client.relation_schemas import RelationsRequest
 from comity.node.client.stored_data_schemas import PartitionName
 from dbt_processes import DBT, DbtProcess, run_dbt
@@ -51,12 +49,6 @@ def test_command_waits_for_the_source_of_a_view_and_releases_its_lease(shop, mon
     assert "other-run" in run.output
     shop.node.bridge.release_lease(end)
     assert is_free(shop, "reader")
-
-    def respond_as_older_node(*_):
-        raise RequestRefusedError("not_found", "Not Found", 404)
-
-    request_lease(shop, "reader")
-    monkeypatch.setattr(lease_routes, "_update_lease", respond_as_older_node)
     shop.dbt("retry", COMITY_LEASE_WAIT_S="0").expect(0, reader="success")
 
 
