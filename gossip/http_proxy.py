@@ -1,4 +1,8 @@
-"""Opens a TCP connection to a peer, either directly or through an HTTP proxy with `CONNECT`."""
+"""Opens a TCP connection to a peer, either directly or through an HTTP proxy with `CONNECT`.
+
+A node sends its first message as soon as the tunnel opens. `python-socks` can't be used here, because it discards any
+bytes that arrive together with the proxy's response.
+"""
 
 from __future__ import annotations
 

@@ -11,9 +11,7 @@ Spec: docs/spec/logs.md section 3.
 
 from __future__ import annotations
 
-import http.client
 import re
-import socket
 from dataclasses import replace
 from http import HTTPStatus
 from typing import Final
@@ -21,7 +19,6 @@ from urllib.parse import urlsplit
 
 import trio
 
-from comity import __version__
 from comity.attestation.logs.notes import (
     COSIGNATURE_KEY_TYPE,
     NUMBER,
@@ -32,7 +29,7 @@ from comity.attestation.logs.notes import (
     parse_verifier,
 )
 from comity.attestation.logs.witness import AddCheckpointRequest
-from comity.libraries.os_utils.outgoing_http import HttpRoute, build_http_route, shut_down_sockets
+from comity.libraries.os_utils.outgoing_http import TIMEOUT_MESSAGE, HttpRoute
 from comity.node.core.core import CoalitionCore
 from comity.node.core.own_log import WitnessReply
 from comity.node.core.witnessing import RESPONSE_TIMEOUT_S
@@ -119,45 +116,26 @@ class OutsideWitness:
     ) -> tuple[int, bytes] | str:
         """Call one of the witness's HTTP endpoints, and return the status and body, or an error message."""
         url = urlsplit(prefix)
-        sockets = list[socket.socket | None]()
         try:
-            route = build_http_route(url._replace(path=f"{url.path.rstrip('/')}/{path}"), TIMEOUT_S)
+            route = HttpRoute(url._replace(path=f"{url.path.rstrip('/')}/{path}"))
         except ConfigError as exc:
             return str(exc)
-        try:
-            with trio.move_on_at(deadline):
-                return await trio.to_thread.run_sync(
-                    _send_http_request, route, body, sockets, abandon_on_cancel=True, limiter=self._threads
-                )
-            return f"the request timed out{route}"
-        finally:
-            shut_down_sockets(route.connection.sock, *sockets)
+        with trio.move_on_at(deadline):
+            timeout_s = deadline - trio.current_time()
+            return await trio.to_thread.run_sync(
+                _send_http_request, route, body, timeout_s, abandon_on_cancel=True, limiter=self._threads
+            )
+        return f"{TIMEOUT_MESSAGE}{route}"
 
 
-def _send_http_request(
-    route: HttpRoute, body: bytes | None, sockets: list[socket.socket | None]
-) -> tuple[int, bytes] | str:
-    """Send an HTTP request to a witness and return the status and body, or an error message.
-
-    This function blocks, so it runs in a separate thread. It appends its socket to the list `sockets`, so that the
-    caller can close the socket from another thread. Closing the HTTP connection object would not be enough, because
-    that object drops its reference to the socket while the final response is being read.
-    """
-    connection = route.connection
-    headers = {"User-Agent": f"comity/{__version__}", **route.headers}
+def _send_http_request(route: HttpRoute, body: bytes | None, timeout_s: float) -> tuple[int, bytes] | str:
+    """Send a blocking HTTP request to a witness and return the status and body, or an error message."""
     try:
-        connection.connect()
-        sockets.append(connection.sock)
-        trio.from_thread.check_cancelled()
-        connection.request("GET" if body is None else "POST", route.target, body, headers)
-        with connection.getresponse() as response:
-            if (
-                response.status == HTTPStatus.TOO_MANY_REQUESTS
-                or response.status >= HTTPStatus.INTERNAL_SERVER_ERROR
-            ):
-                return f"the witness is overloaded or had an internal error (status {response.status}){route}"
-            return response.status, response.read(NOTE_BYTES_MAX)
-    except (OSError, http.client.HTTPException, ValueError) as exc:
-        return f"the witness is unreachable{route}: {getattr(exc, 'strerror', None) or type(exc).__name__}"
-    finally:
-        connection.close()
+        response = route.send({}, body, timeout_s, NOTE_BYTES_MAX)
+    except (ConnectionError, ConfigError) as exc:
+        if str(exc) == TIMEOUT_MESSAGE:
+            return f"{TIMEOUT_MESSAGE}{route}"
+        return f"the witness is unreachable{route}: {exc}"
+    if response.status == HTTPStatus.TOO_MANY_REQUESTS or response.status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+        return f"the witness is overloaded or had an internal error (status {response.status}){route}"
+    return response.status, response.body

@@ -6,7 +6,6 @@ import Dagster, so launching a run requires only a key, a credential, and the we
 
 from __future__ import annotations
 
-import http.client
 import json
 import re
 import urllib.parse
@@ -18,7 +17,7 @@ from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
-from comity.libraries.os_utils.outgoing_http import build_http_route
+from comity.libraries.os_utils.outgoing_http import HttpResponse, HttpRoute
 from comity.node.launching.ticket_tags import TICKET_TAG, build_ticket_tags
 from comity.protocol.errors import ComityError, ConfigError
 from comity.protocol.serialization.name_escaping import split_asset_name
@@ -36,14 +35,6 @@ __all__ = [
     "RunState",
     "Webserver",
     "build_ticket_tags",
-]
-# Aliases for the names in earlier releases.
-__all__ += [
-    "ANSWER_BYTES_MAX",
-    "ENDED",
-    "PARTITIONS_SHOWN",
-    "Place",
-    "ticket_tags",
 ]
 
 RESPONSE_BYTES_MAX: Final = 16 * 1_048_576
@@ -356,27 +347,21 @@ class Webserver:
 
     def _post(self, body: bytes) -> bytes:
         parts = urllib.parse.urlsplit(self.url)
-        route = build_http_route(parts._replace(path=f"{parts.path.rstrip('/')}/graphql"), TIMEOUT_S)
-        headers = {**self.headers, **route.headers, "Content-Type": "application/json"}
+        route = HttpRoute(parts._replace(path=f"{parts.path.rstrip('/')}/graphql"))
+        headers = {name: value.strip() for name, value in self.headers.items()}
+        headers["Content-Type"] = "application/json"
         try:
-            route.connection.request("POST", route.target, body, headers)
-            response = route.connection.getresponse()
-            data = response.read(RESPONSE_BYTES_MAX + 1)
-        except (OSError, http.client.HTTPException) as exc:
+            response = route.send(headers, body, TIMEOUT_S, RESPONSE_BYTES_MAX + 1)
+        except ConnectionError as exc:
             message = f"Cannot reach the Dagster webserver at {self.url}{route}: {exc}"
             raise OrchestratorUnreachableError(message) from exc
-        finally:
-            route.connection.close()
         if response.status != HTTPStatus.OK:
-            raise OrchestratorError(f"{self.url}{route} {_describe_http_error(response, data)}")
-        if len(data) > RESPONSE_BYTES_MAX:
+            raise OrchestratorError(f"{self.url}{route} {_describe_http_error(response)}")
+        if len(response.body) > RESPONSE_BYTES_MAX:
             raise OrchestratorError(
                 f"The response from {self.url} is larger than {RESPONSE_BYTES_MAX} bytes."
             )
-        return data
-
-    # Aliases for the names in earlier releases.
-    state = get_run_state
+        return response.body
 
 
 def _build_job_selector(place: JobLocation) -> dict[str, str]:
@@ -401,18 +386,18 @@ def _parse_json_object(data: bytes) -> dict[str, Any]:
     return cast("dict[str, Any]", result) if isinstance(result, dict) else {}
 
 
-def _describe_http_error(response: http.client.HTTPResponse, data: bytes) -> str:
+def _describe_http_error(response: HttpResponse) -> str:
     status = f"returned status {response.status}"
-    redirect_url = response.getheader("Location", "")
+    redirect_url = response.headers.get("Location", "")
     if HTTPStatus.MULTIPLE_CHOICES <= response.status < HTTPStatus.BAD_REQUEST and redirect_url:
         # Drop the query string, because in a login URL it may contain a secret.
         detail = f"redirected to {redirect_url.partition('?')[0][:MESSAGE_LENGTH_MAX]}"
     else:
-        result = _parse_json_object(data)
+        result = _parse_json_object(response.body)
         detail = (
             _extract_error_message(result)
             if result
-            else _extract_page_text(data) or response.reason[:MESSAGE_LENGTH_MAX]
+            else _extract_page_text(response.body) or response.reason[:MESSAGE_LENGTH_MAX]
         )
     return f"{status}: {detail}" + (f" ({LOGIN_HINT})" if response.status in _LOGIN_STATUSES else "")
 
@@ -476,10 +461,3 @@ _RUN: Final = """query($run: ID!) { runOrError(runId: $run) { __typename
   ... on Run { runId status tags { key value } }
   ... on RunNotFoundError { message }
   ... on PythonError { message } } }"""
-
-# Aliases for the names in earlier releases.
-Place = JobLocation
-ANSWER_BYTES_MAX = RESPONSE_BYTES_MAX
-ENDED = FINISHED_STATUSES
-WORDS_MAX = MESSAGE_LENGTH_MAX
-ticket_tags = build_ticket_tags

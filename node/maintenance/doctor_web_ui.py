@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import http.client
 import json
-import socket
-import ssl
 from http import HTTPStatus
 from typing import Any, Final, cast
 from urllib.parse import urlsplit
 
-from comity.libraries.os_utils.outgoing_http import build_http_route
+from comity.libraries.os_utils.outgoing_http import HttpRoute
 from comity.node.maintenance.doctor_findings import (
     DoctorContext,
     DoctorFinding,
@@ -90,11 +87,7 @@ def _diagnose_web_ui(address: str, listen: str) -> str:
     """Return why a browser can't reach the web UI, or an empty string if it can."""
     try:
         status, error_body = _probe_web_ui(address)
-    except ssl.SSLCertVerificationError as exc:
-        return f"this machine doesn't trust the TLS certificate: {exc.verify_message}"
-    except socket.gaierror:
-        return "the hostname can't be resolved from this machine"
-    except (OSError, http.client.HTTPException, ConfigError) as exc:
+    except (ConnectionError, ConfigError) as exc:
         return f"no response: {exc}"
     if error_body.get("code") == "session_ended":
         return ""
@@ -108,18 +101,13 @@ def _diagnose_web_ui(address: str, listen: str) -> str:
 def _probe_web_ui(address: str) -> tuple[int, dict[str, Any]]:
     """Send a request without a session to the web UI, and return the HTTP status and the JSON error body.
 
-    The body is an empty dict if the response isn't a JSON object. If there is no response, this raises `OSError`,
-    `HTTPException`, or `ConfigError`.
+    The body is an empty dict if the response isn't a JSON object. If there is no response, this raises
+    `ConnectionError` or `ConfigError`.
     """
-    route = build_http_route(urlsplit(address + _PROBE_PATH), TIMEOUT_S)
+    route = HttpRoute(urlsplit(address + _PROBE_PATH))
+    response = route.send({"Origin": address}, None, TIMEOUT_S, RESPONSE_BYTES_MAX)
     try:
-        route.connection.request("GET", route.target, headers={"Origin": address})
-        response = route.connection.getresponse()
-        data = response.read(RESPONSE_BYTES_MAX)
-    finally:
-        route.connection.close()
-    try:
-        body: Any = json.loads(data)
+        body: Any = json.loads(response.body)
     except ValueError:
         body = None
     return response.status, cast("dict[str, Any]", body) if isinstance(body, dict) else {}

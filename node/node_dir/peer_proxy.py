@@ -17,7 +17,7 @@ from comity.gossip.http_proxy import (
     connect_directly_or_via_proxy,
     open_proxy_tunnel,
 )
-from comity.libraries.os_utils.outgoing_http import (
+from comity.libraries.os_utils.proxy_settings import (
     Proxy,
     find_environment_proxy,
     is_loopback,

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import hashlib
 import hmac
-import http.client
 import time
 from collections import Counter, deque
 from collections.abc import Callable
@@ -23,8 +22,7 @@ import msgspec
 import structlog
 import trio
 
-from comity import __version__
-from comity.libraries.os_utils.outgoing_http import HttpRoute, build_http_route, shut_down_sockets
+from comity.libraries.os_utils.outgoing_http import TIMEOUT_MESSAGE, HttpRoute
 from comity.protocol.errors import ConfigError
 
 QUEUE_MAX: Final = 256
@@ -38,9 +36,7 @@ ATTEMPTS_MAX: Final = 8
 longer if the receiver requests it. Later notifications wait for that long.
 """
 THREADS_MAX: Final = 2
-"""One thread for sending, plus one that may be left over from an attempt that timed out. The leftover thread exits when
-it notices that its connection was shut down.
-"""
+"""One thread sends, and another may still be waiting for a DNS server after it has timed out."""
 PAUSE_S_MIN: Final = 1.0
 PAUSE_S_MAX: Final = 120.0
 RETRY_AFTER_S_MAX: Final = 3_600.0
@@ -92,34 +88,28 @@ class HttpEndpoint:
     async def try_post(self, body: bytes) -> DeliveryFailure | None:
         """Make one attempt to post `body`, and return the failure or `None` if it was accepted."""
         try:
-            route = build_http_route(self._url, TIMEOUT_S)
+            route = HttpRoute(self._url)
         except ConfigError as exc:
             return DeliveryFailure(str(exc), is_final=True)
         with trio.move_on_after(TIMEOUT_S):
             return await trio.to_thread.run_sync(
                 self._post, route, body, abandon_on_cancel=True, limiter=self._threads
             )
-        shut_down_sockets(route.connection.sock)
-        return DeliveryFailure(f"the request timed out{route}")
+        return DeliveryFailure(f"{TIMEOUT_MESSAGE}{route}")
 
     def _post(self, route: HttpRoute, body: bytes) -> DeliveryFailure | None:
         """Send one POST request and return its failure, if any. Network errors are returned as failures too."""
-        headers = {"Content-Type": "application/json", "User-Agent": f"comity/{__version__}"}
+        headers = {"Content-Type": "application/json", **self._headers(body)}
         try:
-            route.connection.request(
-                "POST", route.target, body, {**headers, **self._headers(body), **route.headers}
-            )
-            response = route.connection.getresponse()
-        except (OSError, http.client.HTTPException, ValueError) as exc:
-            return DeliveryFailure(f"{type(exc).__name__}: {exc}"[:200] + str(route))
-        finally:
-            route.connection.close()
+            response = route.send(headers, body, TIMEOUT_S, bytes_max=0)
+        except (ConnectionError, ConfigError) as exc:
+            return DeliveryFailure(f"{exc}{route}")
         status = response.status
         if HTTPStatus.OK <= status < HTTPStatus.MULTIPLE_CHOICES:
             return None
         if status < HTTPStatus.INTERNAL_SERVER_ERROR and status not in _RETRYABLE_STATUSES:
             return DeliveryFailure(f"rejected with status {status}{route}", is_final=True, status=status)
-        pause_s = parse_retry_after(response.getheader("Retry-After", ""))
+        pause_s = parse_retry_after(response.headers.get("Retry-After", ""))
         return DeliveryFailure(f"status {status}{route}", pause_s=pause_s, status=status)
 
 

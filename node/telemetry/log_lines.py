@@ -45,7 +45,7 @@ OMITTED_NAMES_MAX: Final = 16
 list fits.
 """
 _LEVELS: Final = logging.getLevelNamesMapping()
-_NOISY_LIBRARIES: Final = ("hypercorn", "libp2p", "multiaddr", "zeroconf")
+_NOISY_LIBRARIES: Final = ("httpcore", "hypercorn", "libp2p", "multiaddr", "zeroconf")
 """Libraries that log every connection. Only their warnings and errors are logged."""
 _LEADING_FIELDS: Final = ("at", "level", "event")
 

@@ -135,7 +135,7 @@ try:
 except SystemExit:
     pass
 heavy = {"cedarpy", "cryptography", "dagster", "hypercorn", "libp2p", "nacl", "starlette", "trio"}
-heavy |= {"comity.node.client.step_schemas", "comity.protocol.bodies.governance"}
+heavy |= {"httpx", "tomlkit", "comity.node.client.step_schemas", "comity.protocol.bodies.governance"}
 print(sorted(heavy & set(sys.modules)), file=sys.stderr)
 """
     process = subprocess.run(

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import base64
+import contextlib
 import http.server
+import itertools
 import ssl
+from collections.abc import Iterable
 from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
 
-from comity.libraries.os_utils.outgoing_http import build_http_route, find_environment_proxy
+from comity.libraries.os_utils.outgoing_http import HttpRoute
+from comity.libraries.os_utils.proxy_settings import find_environment_proxy
 from comity.protocol.errors import ConfigError
 from proxies import enable_tls, run_proxy, serve_in_thread, use_proxy_environment
 
@@ -78,12 +82,7 @@ def server() -> http.server.ThreadingHTTPServer:
 
 
 def fetch_greeting(url: str) -> str:
-    route = build_http_route(urlsplit(url), 10)
-    try:
-        route.connection.request("POST", route.target, b"", dict(route.headers))
-        return route.connection.getresponse().read().decode()
-    finally:
-        route.connection.close()
+    return HttpRoute(urlsplit(url)).send({}, b"", 10, 1_000).body.decode()
 
 
 @pytest.mark.slow
@@ -131,9 +130,54 @@ def test_certificate_verification_is_consistent_across_python_versions(
     default_flags = context.verify_flags
     context.verify_flags |= ssl.VERIFY_X509_STRICT
     monkeypatch.setattr(ssl, "create_default_context", lambda cafile: context)
-    build_http_route(urlsplit("https://127.0.0.1"), 1)
+    with run_proxy({}) as proxy, use_proxy_environment(proxy.url), pytest.raises(ConnectionError):
+        fetch_greeting("https://dagster.example")
     assert (context.verify_flags, context.verify_mode, context.check_hostname) == (
         default_flags,
         ssl.CERT_REQUIRED,
         True,
     )
+
+
+def create_raw_server(chunks: Iterable[bytes]) -> http.server.ThreadingHTTPServer:
+    """Create a server that responds to a GET request with `chunks`, which include the status line and headers."""
+
+    class Handler(_Greeter):
+        def do_GET(self) -> None:
+            with contextlib.suppress(OSError):
+                for chunk in chunks:
+                    self.wfile.write(chunk)
+
+    return http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler)
+
+
+def test_endless_response_is_cut_at_size_limit() -> None:
+    server = create_raw_server(itertools.chain([b"HTTP/1.1 200 OK\r\n\r\n"], itertools.repeat(b"abc")))
+    with serve_in_thread(server):
+        response = HttpRoute(urlsplit(f"http://127.0.0.1:{server.server_port}")).send({}, None, 60, 4)
+    assert (response.status, response.body) == (200, b"abca")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("scheme", ["http", "https"])
+@pytest.mark.parametrize(
+    ("start", "repeated"),
+    [(b"HTTP/1.1 200 OK\r\n\r\n", b"a"), (b"", b"HTTP/1.1 100 Continue\r\n\r\n")],
+    ids=["body", "headers"],
+)
+def test_endless_response_fails_at_deadline(
+    tmp_path: Path, scheme: str, start: bytes, repeated: bytes
+) -> None:
+    server = create_raw_server(itertools.chain([start], itertools.repeat(repeated)))
+    ca_file = str(enable_tls(server, tmp_path, "localhost")) if scheme == "https" else ""
+    with serve_in_thread(server), pytest.raises(ConnectionError, match="timed out"):
+        HttpRoute(urlsplit(f"{scheme}://localhost:{server.server_port}")).send({}, None, 0.5, 2**40, ca_file)
+
+
+@pytest.mark.parametrize(("token", "response"), [("secret\n", b""), ("valid", b"secret\r\n\r\n")])
+def test_error_quotes_neither_header_nor_response(token: str, response: bytes) -> None:
+    server = create_raw_server([response])
+    route = HttpRoute(urlsplit(f"http://127.0.0.1:{server.server_port}/secret"))
+    with serve_in_thread(server), pytest.raises(ConnectionError) as caught:
+        route.send({"Authorization": token}, None, 60, 100)
+    assert "secret" not in str(caught.value)

@@ -149,7 +149,7 @@ async def test_dishonest_witness_cannot_stop_node_or_inject_messages(temp_dir, w
         (lambda _: (307, echoed_bytes), "status 307"),
         (lambda _: (429, echoed_bytes), "overloaded or had an internal error (status 429)"),
         (lambda _: (503, echoed_bytes), "overloaded or had an internal error (status 503)"),
-        (lambda _: (99, echoed_bytes), "is unreachable: BadStatusLine"),
+        (lambda _: (99, echoed_bytes), "is unreachable: RemoteProtocolError"),
         (lambda _: (200, b""), "did not cosign"),
         (lambda _: (200, b"\xff" * 1_000_000), "does not contain a valid cosignature"),
         (lambda text: (200, other_witness.create_cosignature(text)), "does not contain a valid cosignature"),
@@ -253,7 +253,7 @@ async def test_https_witness_uses_proxy_and_requires_trusted_certificate(temp_di
         use_proxy_environment(proxy.url),
     ):
         async with run_node(create_home(temp_dir, witness, f"https://witness.example{PREFIX}")) as node:
-            assert "certificate verify failed" in await get_problem(node)
+            assert "doesn't trust the TLS certificate" in await get_problem(node)
             monkeypatch.setenv("SSL_CERT_FILE", str(temp_dir / "server.pem"))
             await register_log(node, witness)
     assert {line for line, _ in proxy.requests} == {"CONNECT witness.example:443 HTTP/1.1"}

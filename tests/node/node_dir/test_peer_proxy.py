@@ -140,6 +140,20 @@ async def test_silent_or_malformed_proxy_response_is_reported_without_password(
     assert PASSWORD not in str(caught.value)
 
 
+async def test_peer_data_that_arrives_with_proxy_response_is_kept(
+    nursery: trio.Nursery, tmp_path: Path
+) -> None:
+    greeting = b"\x13/multistream/1.0.0\n"
+
+    async def serve(stream: trio.SocketStream) -> None:
+        await stream.receive_some()
+        await stream.send_all(b"HTTP/1.1 200 OK\r\n\r\n" + greeting)
+
+    listeners: Any = await nursery.start(partial(trio.serve_tcp, serve, 0, host="127.0.0.1"))
+    async with await build_connector(tmp_path, listeners[0].socket.getsockname()[1])("::1", 1) as tunnel:
+        assert await tunnel.receive_some() == greeting
+
+
 class FakeResolver:
     """A resolver that knows `near.example`, never answers for `dropped.example`, and knows no other name."""
 
