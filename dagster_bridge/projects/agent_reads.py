@@ -33,11 +33,11 @@ from comity.dagster_bridge.projects.loading import import_definitions
 from comity.node.client import PartnerAsset
 from comity.protocol.bodies.engine_media_types import is_engine_table
 from comity.protocol.serialization.name_escaping import AssetName, escape_asset_name
-from comity.steps.agent_queries.sources import PartitionLookup, load_table_from_file
 from comity.steps.engines.reading import is_table_media_type, load_and_measure_partition
 from comity.steps.engines.table import Table
 from comity.steps.lifecycle.stored_lists import ListCopy
 from comity.steps.project_stores.stored_content import UNREAD, DataLocation, measure_loaded_value
+from comity.steps.query_runner.sources import PartitionLookup, load_table_from_file
 from comity.steps.storage.disk.asset_folder import read_own_version
 from comity.steps.storage.interfaces import MeasuredVersion
 from comity.steps.tables.data_frames import AS_STORED

@@ -1,7 +1,8 @@
 """Starts the runner, a subprocess that reads table data for the node, and defines the jobs that it receives.
 
 The node sends jobs to the runner over a pipe. The runner executes agents' queries, previews versions for approvers, and
-processes the tables that are offered for pooled queries. Its code is in `steps/agent_queries` and `steps/pooling`.
+processes the tables that are offered for pooled queries. Its code is in `steps/query_runner`, which
+`steps/agent_queries` and `steps/pooling` extend.
 
 The runner in turn executes SQL statements in a sandbox subprocess, to which it also sends jobs over a pipe.
 """

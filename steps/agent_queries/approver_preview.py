@@ -19,9 +19,9 @@ import numpy as np
 
 from comity.node.client.result_preview_schemas import ResultPreviewJob, ResultPreviewSection, VersionContent
 from comity.node.client.runner_pipe import JobResult, RunnerSettings
-from comity.steps.agent_queries.sources import open_version_file
 from comity.steps.enforcement.masking import add_person_id_columns
 from comity.steps.enforcement.obligations import MIN_GROUP_ROWS, CountObligation
+from comity.steps.query_runner.sources import open_version_file
 from comity.steps.tables import csv_cells
 from comity.steps.tables.formats import MEDIA_TYPES, UnwritableError
 from comity.steps.tables.open_file import READ_CHUNK_BYTES, OpenFile

@@ -27,10 +27,11 @@ from comity.steps.agent_queries.sandbox_types import (
     format_nested_type,
     get_select_list_path,
 )
+from comity.steps.query_runner.partitions import convert_frame_for_extract
 from comity.steps.tables.arrow import Table, convert_to_arrow, get_child_fields, pa, pc, pd, redact_errors
 from comity.steps.tables.batches import BatchedTable
 from comity.steps.tables.category_order import merge_category_orders
-from comity.steps.tables.data_frames import PANDAS, with_default_pandas_kind
+from comity.steps.tables.data_frames import PANDAS
 from comity.steps.tables.duckdb_types import (
     ENUM,
     HUGE_INTEGER_TYPES,
@@ -60,17 +61,6 @@ _LeafKey: TypeAlias = tuple[str, int]
 """A lowercase column name and the index of a leaf within that column. The name is lowercase because a store may change
 its case.
 """
-
-
-def convert_frame_for_extract(frame: Any, index_levels: Literal["named", "none"]) -> Table:
-    """Convert a data frame to Arrow without its index, optionally turning its named index levels into columns.
-
-    That is safe only if the permit has a column allowlist, because an AI agent then sees only the levels that the
-    allowlist includes.
-    """
-    levels = [name for name in frame.index.names if isinstance(name, str) and name not in frame.columns]
-    frame = frame.reset_index(levels) if levels and index_levels == "named" else frame
-    return with_default_pandas_kind(convert_to_arrow(frame.reset_index(drop=True)))
 
 
 class ExtractTypeConverter:

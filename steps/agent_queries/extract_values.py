@@ -37,7 +37,6 @@ from comity.protocol.decision_inputs.value_obligations import (
     ROW_FILTERS,
     WITHOUT_LISTED,
     ColumnObligation,
-    expand_class_to_columns,
     resolve_obligation_columns,
 )
 from comity.steps.enforcement.column_names import find_matching_columns, find_replaced_columns, fold_case
@@ -50,6 +49,7 @@ from comity.steps.enforcement.masking import (
     satisfies_obligation,
 )
 from comity.steps.enforcement.obligations import parse_column_obligations
+from comity.steps.query_runner.extract_permits import get_permit_values
 from comity.steps.tables.arrow import BATCH_ROWS, Table, pa
 from comity.steps.tables.formats import UnwritableError, build_unwritable_error
 from comity.steps.tables.parquet_reader import ParquetReader
@@ -80,10 +80,6 @@ class ExtractTable:
                 yield from map(pa.table, file.iter_batches(BATCH_ROWS, [column]))
 
 
-def _get_permit_values(permitted: PermittedOutput) -> PermitValues:
-    return (permitted.values or PermitValues()).for_output(permitted.asset)
-
-
 def _get_list_version_id(obligation: CodedReason, values: PermitValues) -> str:
     """Return a string that identifies the version of the filter list that an obligation uses.
 
@@ -91,32 +87,6 @@ def _get_list_version_id(obligation: CodedReason, values: PermitValues) -> str:
     """
     name = str(obligation.parameters.get("list"))
     return f"{format_list_filter(obligation.code, name)} {compute_pseudonym_key_id(values.lists[name].key).hex()}"
-
-
-def list_remaining_obligations(permitted: PermittedOutput) -> list[CodedReason]:
-    """Return the permit's obligations that still have to be applied when building an agent's extract.
-
-    A row filter is omitted if it was already applied when the source table was written, and the stored table no longer
-    allows it to be evaluated.
-    """
-    met = _get_permit_values(permitted).earlier.get(permitted.asset, UpstreamMasking()).met
-    remaining = list[CodedReason]()
-    for obligation in permitted.obligations:
-        name = (
-            format_list_filter(obligation.code, obligation.parameters.get("list"))
-            if obligation.code in LIST_FILTERS
-            else obligation.code
-        )
-        met_columns, columns = met.get(name, []), resolve_obligation_columns(obligation.parameters)
-        if not met_columns:
-            remaining.append(obligation)
-        elif f"class={obligation.parameters.get('class')}" not in met_columns:
-            others = (column for column in columns if fold_case(column) not in met_columns)
-            parameters = (
-                expand_class_to_columns(obligation.parameters, others) if columns else [obligation.parameters]
-            )
-            remaining += (replace(obligation, parameters=part) for part in parameters)
-    return remaining
 
 
 def inspect_extract_table(
@@ -130,7 +100,7 @@ def inspect_extract_table(
         step: The `MaskedColumn` to copy for each column that the extract itself pseudonymized. It supplies the table's
             name, and the extract's writer and purpose.
     """
-    values = _get_permit_values(permitted)
+    values = get_permit_values(permitted)
     columns = list(dict.fromkeys(name for file in files for name in ParquetReader(file).names))
     lists = {
         (_get_list_version_id(obligation, values), fold_case(name))

@@ -11,71 +11,44 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
-from typing import Any, Literal, cast
+from typing import Any, cast
 
-from comity.node.client import CodedReason, PermittedOutput, ReadRequest, ReadResponse
+from comity.node.client import CodedReason, PermittedOutput, ReadRequest
 from comity.node.client.runner_pipe import ExtractTableSpec, JobResult, PermittedStep, QueryJob
 from comity.node.client.stored_data_schemas import EvidenceKind
-from comity.protocol.bodies.engine_media_types import is_engine_table
 from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.decision_inputs.masked_columns import MaskedColumn
 from comity.protocol.decision_inputs.value_obligations import (
-    LIST_FILTERS,
     PSEUDONYM,
-    REPLACEMENTS,
-    VALUE_OBLIGATIONS,
-    expand_class_to_columns,
-    resolve_obligation_columns,
 )
-from comity.protocol.errors import ComityError
-from comity.protocol.exchange.sealing import SealedFileHeader
 from comity.protocol.serialization.name_escaping import AssetName, unescape_asset_names
 from comity.steps.agent_queries.column_types import ExtractTypeConverter, read_query_result
 from comity.steps.agent_queries.extract_values import (
     ExtractTable,
     QueryResultLineage,
     inspect_extract_table,
-    list_remaining_obligations,
 )
 from comity.steps.agent_queries.nested_columns import NestedColumnCheck
 from comity.steps.agent_queries.nested_names import NestedNames
-from comity.steps.agent_queries.sources import DataSource, PartitionLookup
-from comity.steps.enforcement.column_names import find_matching_columns, fold_case, match_known_names
+from comity.steps.enforcement.column_names import fold_case
 from comity.steps.enforcement.nested_fields import InspectedOutput
-from comity.steps.enforcement.restriction import restrict_table
 from comity.steps.lifecycle.input_evidence import InputFacts
 from comity.steps.lifecycle.permit_requests import format_reasons
 from comity.steps.lifecycle.staged_output import StagedOutput
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.node_access.retrying_client import RetryingClient
+from comity.steps.query_runner.extract_permits import apply_permit_to_table
+from comity.steps.query_runner.partitions import DataUnreadableError, PartitionReader, concatenate_partitions
+from comity.steps.query_runner.sources import DataSource
 from comity.steps.storage.disk.asset_folder import read_own_version
 from comity.steps.storage.files.store import Files
 from comity.steps.storage.interfaces import AssetPartition, MeasuredVersion
-from comity.steps.storage.samples_and_previews import get_output_folder
-from comity.steps.tables.arrow import convert_to_arrow, pa
+from comity.steps.tables.arrow import pa
 from comity.steps.tables.batches import BATCH_ROWS
-from comity.steps.tables.data_frames import PANDAS, concat_partition_tables
+from comity.steps.tables.data_frames import PANDAS
 from comity.steps.tables.formats import MEDIA_TYPES, build_unwritable_error
-from comity.steps.tables.parquet_batches import ParquetTable, to_batch_reader, write_large_parquet
+from comity.steps.tables.parquet_batches import ParquetTable, write_large_parquet
 from comity.steps.tables.parquet_reader import ParquetReader
-
-
-class DataUnreadableError(ComityError):
-    """Raised when none of the configured locations has data that matches the required version's record.
-
-    The `private` attribute contains additional detail that is meant for people instead of the agent.
-    """
-
-    def __init__(self, asset: str, private: str) -> None:
-        super().__init__(f"The data for {asset} was not found or does not match its record.")
-        self.private = private
-
-
-class SealedDataOnDiskError(BaseException):
-    """Raised when sealed data would be written to a directory on disk.
-
-    It doesn't derive from `Exception`, so that an IO manager can't mistake it for its own error.
-    """
 
 
 @dataclass(slots=True)
@@ -172,15 +145,14 @@ def _write_table(
     withheld = extract.withheld.setdefault(table.asset, {})
     files = extract.files[table.asset] = list[str]()
     types = ExtractTypeConverter(permitted)
+    reader = PartitionReader(lifecycle, sources, extract.in_memory, extract.reads)
 
     def inspect(partition: Any) -> None:
         names.add_table(partition, set(map(fold_case, permitted.columns)))
         withheld.update(check.find_withheld_columns(names))
 
     values: Iterator[object] = (
-        types.normalize_input(
-            read_partition(extract, lifecycle, table, key, sources, types.index_levels, permitted), inspect
-        )
+        types.normalize_input(reader.read(table, key, types.index_levels, permitted), inspect)
         for key in table.partitions
     )
     if permitted.obligations and len(table.partitions) > 1:
@@ -219,62 +191,6 @@ def _omit_nested_columns(permitted: PermittedOutput, withheld: dict[str, str]) -
     )
 
 
-def read_partition(
-    extract: Extract,
-    lifecycle: StepLifecycle,
-    table: ExtractTableSpec,
-    partition: str,
-    sources: Sequence[DataSource],
-    index_levels: Literal["all", "named", "none"] = "all",
-    permitted: PermittedOutput | None = None,
-) -> object:
-    """Search the configured data locations for a partition, and return the first copy that matches its record.
-
-    Raises:
-        `DataUnreadableError`: if no location has matching data.
-    """
-    read_requests: list[ReadRequest] = []
-    problems: list[str] = []
-
-    def verify_content(digest: str, size: int) -> ReadResponse:
-        read_requests.append(ReadRequest(lifecycle.response.intent, table.asset, digest, size, partition))
-        response = lifecycle.client.verify_input(read_requests[-1])
-        # A source that passes no size is only asking how the version was hashed.
-        is_probe = not size and is_engine_table(response.media_type)
-        problems.extend([] if response.admitted or is_probe else [format_reasons(response.causes)])
-        return replace(response, admitted=response.admitted and response.bound)
-
-    def get_decryption_key(heading: SealedFileHeader) -> bytes | None:
-        if not extract.in_memory:
-            raise SealedDataOnDiskError
-        return lifecycle.get_decryption_key(heading)
-
-    for source in sources:
-        try:
-            value = source.read(
-                PartitionLookup(
-                    table,
-                    partition,
-                    get_output_folder(lifecycle.response),
-                    verify_content,
-                    get_decryption_key,
-                    index_levels,
-                    permitted,
-                )
-            )
-        except (Exception, SystemExit) as exc:  # noqa: BLE001  # the project's own code may raise anything
-            problems.append(f"{type(exc).__name__}: {exc}")
-            continue
-        if value is not None:
-            extract.reads.append(read_requests[-1])
-            return value
-    detail = (
-        "; ".join(dict.fromkeys(problems))
-        or "it was not found in any `data` path under [agents] in node.toml"
-    )
-    raise DataUnreadableError(unescape_asset_names(table.asset), detail)
-
-
 def _skip_empty_partitions(values: Iterator[Any]) -> Iterator[Any]:
     """Yield the partitions that have rows, or the last partition if none does.
 
@@ -288,81 +204,6 @@ def _skip_empty_partitions(values: Iterator[Any]) -> Iterator[Any]:
             yield last
     if not has_rows and last is not None:
         yield last
-
-
-def concatenate_partitions(values: Iterator[Any]) -> object:
-    tables = [
-        part.read_all() if isinstance(part, (ParquetTable, pa.RecordBatchReader)) else convert_to_arrow(part)
-        for part in values
-    ]
-    try:
-        return concat_partition_tables(tables)
-    except pa.ArrowException:
-        raise build_unwritable_error(
-            "column_not_writable", "A column has different types in different partitions."
-        ) from None
-
-
-def apply_permit_to_table(value: Any, permitted: PermittedOutput, met: Sequence[CodedReason]) -> Any:
-    """Apply a permit to a table for an agent's extract, and return the permitted rows and columns.
-
-    `met` lists the obligations that were already applied when the table was written. Some of them can't be fully
-    reapplied, because the columns that they need may have been dropped since:
-
-    - A minimum group size or minimum count is skipped for any column that the table no longer has.
-    - A minimum number of distinct people per group needs the people's IDs. It is rechecked only if this permit's other
-      obligations could remove more rows.
-    """
-    value = to_batch_reader(value) if isinstance(value, ParquetTable) else value
-    if not isinstance(value, pa.RecordBatchReader):
-        value = convert_to_arrow(value)
-        # Many databases return column names in uppercase.
-        names = match_known_names(value.column_names, permitted.columns, fold_case)
-        value = value if names == value.column_names else value.rename_columns(names)
-    met_group_obligations = [
-        (obligation.code, obligation.parameters)
-        for obligation in met
-        if obligation.code not in VALUE_OBLIGATIONS
-    ]
-    remaining = [
-        part
-        for obligation in list_remaining_obligations(permitted)
-        for part in (
-            _narrow_to_present_columns(obligation, value.schema.names)
-            if (obligation.code, obligation.parameters) in met_group_obligations
-            else [obligation]
-        )
-    ]
-    already_met = [
-        (obligation.code, obligation.parameters) for obligation in met if obligation.code not in LIST_FILTERS
-    ]
-    for obligation in met:
-        if obligation.code not in VALUE_OBLIGATIONS:
-            already_met += [
-                (part.code, part.parameters)
-                for part in _narrow_to_present_columns(obligation, value.schema.names)
-            ]
-    if all(
-        obligation.code in REPLACEMENTS or (obligation.code, obligation.parameters) in already_met
-        for obligation in remaining
-    ):
-        remaining = [obligation for obligation in remaining if "distinct" not in obligation.parameters]
-    return restrict_table(value, replace(permitted, obligations=remaining)).table
-
-
-def _narrow_to_present_columns(obligation: CodedReason, names: Sequence[str]) -> list[CodedReason]:
-    """Reduce a minimum group size or minimum count obligation to the columns that a table has.
-
-    `names` lists the table's columns. Return an empty list if the table has none of the obligation's columns.
-    """
-    columns = resolve_obligation_columns(obligation.parameters)
-    present = [column for column in columns if find_matching_columns(names, column)]
-    if present == columns:
-        return [obligation]
-    return [
-        replace(obligation, parameters=parameters)
-        for parameters in expand_class_to_columns(obligation.parameters, present)
-    ]
 
 
 def _measure_files(files: Sequence[str]) -> MeasuredVersion:

@@ -21,7 +21,6 @@ from typing import Any, Final
 
 import duckdb
 
-from comity.steps.agent_queries.confinement import FILE_BYTES_MAX, confine_process, has_one_thread
 from comity.steps.agent_queries.sandbox_types import (
     build_result_copy_sql,
     read_select_list,
@@ -32,6 +31,7 @@ from comity.steps.agent_queries.statement import (
     list_referenced_tables,
     trace_statement_sources,
 )
+from comity.steps.query_runner.confinement import FILE_BYTES_MAX, confine_process, has_one_thread
 from comity.steps.tables.duckdb_types import quote_identifier, quote_literal
 
 CELL_CHARS_MAX: Final = 10_000

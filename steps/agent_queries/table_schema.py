@@ -19,7 +19,7 @@ from comity.protocol.serialization.identifiers import PRODUCTION
 from comity.steps.agent_queries.column_types import ExtractTypeConverter
 from comity.steps.agent_queries.nested_names import NestedNames
 from comity.steps.agent_queries.sandbox_types import read_select_list, strip_enum_categories
-from comity.steps.agent_queries.sources import DataSource, PartitionLookup
+from comity.steps.query_runner.sources import DataSource, PartitionLookup
 from comity.steps.tables.arrow import pa
 from comity.steps.tables.duckdb_types import quote_literal
 from comity.steps.tables.parquet_batches import ParquetTable, to_batch_reader, write_large_parquet

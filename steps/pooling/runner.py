@@ -12,7 +12,6 @@ from __future__ import annotations
 import hashlib
 import os
 import secrets
-import sys
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -45,8 +44,6 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.pooling.aggregates import PADDED_SIZE, PooledQueryError
 from comity.protocol.pooling.records import OFFER_EXTRACT_MEDIA_TYPE, ORCHESTRATOR, SITE_RESPONSE_MEDIA_TYPE
 from comity.protocol.serialization.identifiers import get_member_id
-from comity.steps.agent_queries import extracts
-from comity.steps.agent_queries.runner import Runner, main
 from comity.steps.enforcement.column_names import fold_case, match_known_names
 from comity.steps.lifecycle import permit_requests
 from comity.steps.lifecycle.errors import StepError, StepRefused
@@ -61,6 +58,9 @@ from comity.steps.pooling.response_history import ResponseHistory
 from comity.steps.pooling.site_table import DataCut, SiteTable, hash_arrow_table
 from comity.steps.pooling.spans import SPAN_AGGREGATES_MAX
 from comity.steps.pooling.time_zones import require_known_time_zone
+from comity.steps.query_runner.base import Runner, serve_jobs
+from comity.steps.query_runner.extract_permits import apply_permit_to_table
+from comity.steps.query_runner.partitions import PartitionReader, concatenate_partitions
 from comity.steps.storage.disk.asset_folder import read_materialization_record
 from comity.steps.storage.interfaces import MeasuredVersion
 from comity.steps.tables.arrow import pa
@@ -394,7 +394,7 @@ class SiteRunner(Runner):
     def _load_extract(
         self, lifecycle: StepLifecycle, data: OfferedData, permitted: PermittedOutput | None, cache_key: bytes
     ) -> _CachedExtract:
-        extract = extracts.Extract(self._folder, in_memory=True)
+        reads: list[ReadRequest] = []
         offer = data.form
         versions = data.table
         source: Any
@@ -402,9 +402,9 @@ class SiteRunner(Runner):
             source = self._read_file(data)
         else:
             with self._open_sources(str(Path(offer.file).parent) if offer.file else "") as locations:
-                source = extracts.concatenate_partitions(
-                    extracts.read_partition(extract, lifecycle, versions, partition, locations)
-                    for partition in versions.partitions
+                reader = PartitionReader(lifecycle, locations, in_memory=True, reads=reads)
+                source = concatenate_partitions(
+                    reader.read(versions, partition) for partition in versions.partitions
                 )
             source = source.rename_columns(
                 match_known_names(source.column_names, versions.columns, fold_case)
@@ -414,7 +414,7 @@ class SiteRunner(Runner):
             applied_obligations = [*versions.met, *versions.met_groups] if versions is not None else []
             with_position = replace(permitted, columns=[*permitted.columns, _POSITION_COLUMN])
             permitted_rows = collect_table(
-                extracts.apply_permit_to_table(permitted_rows, with_position, applied_obligations)
+                apply_permit_to_table(permitted_rows, with_position, applied_obligations)
             )
         positions = permitted_rows[_POSITION_COLUMN].combine_chunks()
         permitted_rows = permitted_rows.drop_columns([_POSITION_COLUMN])
@@ -437,7 +437,7 @@ class SiteRunner(Runner):
             table,
             data.stamp,
             list(source.column_names),
-            extract.reads,
+            reads,
             hash_arrow_table(permitted_rows),
         )
 
@@ -455,4 +455,4 @@ if __name__ == "__main__":
     # The systemd unit blocks this system call.
     with suppress(OSError):
         os.nice(NICENESS)
-    main(msgspec.json.decode(sys.argv[1], type=RunnerSettings), SiteRunner)
+    serve_jobs(SiteRunner)

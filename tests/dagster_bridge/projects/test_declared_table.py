@@ -13,7 +13,7 @@ from comity.dagster_bridge.projects.loading import import_definitions
 from comity.dagster_bridge.projects.program import load_governed_project
 from comity.node.client import ReadRequest
 from comity.node.client.runner_pipe import ExtractTableSpec
-from comity.steps.agent_queries.sources import PartitionLookup, create_sources
+from comity.steps.query_runner.sources import PartitionLookup, create_sources
 from dagster_runs import get_step_failure
 from study_coalitions import NORTH
 from warehouse_clinic import PATIENTS, run_warehouse_clinic

@@ -21,8 +21,8 @@ from comity.node.client.runner_pipe import DatabaseLoginsJob, DatabaseVersion, E
 from comity.node.node_dir.config import read_config
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.errors import ConfigError
-from comity.steps.agent_queries.database_source import DatabaseSource
-from comity.steps.agent_queries.sources import PartitionLookup
+from comity.steps.query_runner.database_urls import DatabaseSource
+from comity.steps.query_runner.sources import PartitionLookup
 from comity.steps.storage.interfaces import FileError
 from comity.steps.tables.formats import UnwritableError
 from dbt_commands import DbtCommand

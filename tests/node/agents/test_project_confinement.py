@@ -30,11 +30,11 @@ from comity.node.maintenance import doctor_machine
 from comity.node.maintenance.doctor_findings import DoctorContext
 from comity.node.node_dir.config import read_config
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.steps.agent_queries import project_loading
 from comity.steps.agent_queries.column_types import ExtractTypeConverter
-from comity.steps.agent_queries.extracts import concatenate_partitions
-from comity.steps.agent_queries.project_loading import LazyProject, ProjectProcessError
-from comity.steps.agent_queries.sources import PartitionLookup
+from comity.steps.query_runner import project_loading
+from comity.steps.query_runner.partitions import concatenate_partitions
+from comity.steps.query_runner.project_loading import LazyProject, ProjectProcessError
+from comity.steps.query_runner.sources import PartitionLookup
 from comity.steps.tables.parquet_batches import ParquetTable
 from in_process_nodes import build_clean_environment
 from sealed_study import RELEASED
@@ -331,7 +331,7 @@ def test_hanging_import_is_canceled_or_times_out(projects: Projects, monkeypatch
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has a parent death signal")
 def test_process_dies_with_its_parent() -> None:
     child = (
-        "import sys, threading; from comity.steps.agent_queries.confinement import *;"
+        "import sys, threading; from comity.steps.query_runner.confinement import *;"
         "confine_project(ProjectAccess(['/'], [], []), int(sys.argv[1])); print(flush=True); threading.Event().wait(60)"
     )
     parent = (

@@ -21,8 +21,8 @@ from comity.node.client.permit_values import PermitValues
 from comity.node.client.runner_pipe import ExtractTableSpec
 from comity.steps.agent_queries.column_types import ExtractTypeConverter, read_query_result
 from comity.steps.agent_queries.sandbox import RESULT_FILE, Sandbox
-from comity.steps.agent_queries.sources import PartitionLookup, create_sources, load_table_from_file
 from comity.steps.enforcement.restriction import restrict_table
+from comity.steps.query_runner.sources import PartitionLookup, create_sources, load_table_from_file
 from comity.steps.storage.content_digest import compute_content_digest
 from comity.steps.storage.disk.asset_folder import read_file
 from comity.steps.tables.arrow import convert_to_arrow, serialize_table

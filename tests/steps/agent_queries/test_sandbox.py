@@ -15,14 +15,14 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from comity.steps.agent_queries.confinement import _SYSTEM_CALLS
 from comity.steps.agent_queries.sandbox import Sandbox
 from comity.steps.agent_queries.statement import trace_statement_sources
+from comity.steps.query_runner.confinement import _SYSTEM_CALLS
 
 COMPROMISED_SCRIPT = """
 import json, os, resource, socket, subprocess, sys, threading
 from pathlib import Path
-from comity.steps.agent_queries.confinement import confine_process
+from comity.steps.query_runner.confinement import confine_process
 
 place = Path(sys.argv[1])
 walls = confine_process(place / "tables", place / "work", 300 * 2**20, 60)

@@ -19,7 +19,6 @@ import pytest
 from comity.node.client import CodedReason, PermittedOutput, StepResponse
 from comity.protocol.decision_inputs.column_classes import compute_column_key, compute_policy_column_key
 from comity.protocol.decision_inputs.value_obligations import escape_mask_text
-from comity.steps.agent_queries.extracts import apply_permit_to_table
 from comity.steps.dbt.built_relation import open_relation
 from comity.steps.dbt.restricting import restrict_model_query
 from comity.steps.enforcement.checking import require_within_permit, wrap_arrow_table
@@ -27,6 +26,7 @@ from comity.steps.enforcement.column_names import find_allowed_columns, fold_cas
 from comity.steps.enforcement.restriction import restrict_table
 from comity.steps.project_stores.enforceable import OutputUnderPermit, ValueSummary
 from comity.steps.project_stores.stored_table import verify_stored_table
+from comity.steps.query_runner.extract_permits import apply_permit_to_table
 from comity.steps.storage.declared_columns import NO_DECLARED_COLUMNS
 from comity.steps.storage.disk.asset_folder import AssetFolder
 from comity.steps.storage.duckdb.storage import DuckDBStorage, WrittenTable

@@ -9,10 +9,10 @@ from typing import NoReturn
 
 from comity.node.client.runner_pipe import DatabaseVersion, ExtractTableSpec
 from comity.protocol.serialization.name_escaping import AssetName
-from comity.steps.agent_queries.database_source import DatabaseSource
-from comity.steps.agent_queries.sources import ListSource, PartitionLookup
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.lifecycle.stored_lists import ListCopy, RecordedList
+from comity.steps.query_runner.database_urls import DatabaseSource
+from comity.steps.query_runner.sources import ListSource, PartitionLookup
 from comity.steps.storage.samples_and_previews import IN_PLACE
 
 

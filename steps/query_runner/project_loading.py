@@ -20,8 +20,9 @@ from comity.node.client import NodeClient, ReadResponse
 from comity.node.client.connections import HOME_VARIABLE
 from comity.node.client.runner_pipe import JobProcess, RunnerSettings
 from comity.protocol.errors import ComityError
-from comity.steps.agent_queries.project_access import plan_project_access
-from comity.steps.agent_queries.project_process import (
+from comity.steps.lifecycle.stored_lists import ListCopy
+from comity.steps.query_runner.project_access import plan_project_access
+from comity.steps.query_runner.project_process import (
     MODULE_NAME,
     Fetch,
     HashList,
@@ -31,9 +32,8 @@ from comity.steps.agent_queries.project_process import (
     Reply,
     Restart,
 )
-from comity.steps.agent_queries.project_rows import StreamedTable
-from comity.steps.agent_queries.sources import PartitionLookup
-from comity.steps.lifecycle.stored_lists import ListCopy
+from comity.steps.query_runner.project_rows import StreamedTable
+from comity.steps.query_runner.sources import PartitionLookup
 
 LOAD_TIMEOUT_S: Final = 180.0
 """The time allowed for importing a project, which is what Dagster allows a code server."""
@@ -204,7 +204,7 @@ class LazyProject:
             problem = f"did not respond within {timeout_s:g} s" if isinstance(exc, TimeoutError) else ""
             problem = problem or f"failed with exit status {status} ({exc})"
             if isinstance(message, Load) and self._settings.project_python:
-                problem += f". Check that Comity is installed for {self._settings.project_python}"
+                problem += f". Check that the node's version of Comity is installed for {self._settings.project_python}"
             raise ProjectProcessError(f"The project's process {problem}.") from exc
         except BaseException:
             # The process is still waiting for an answer.

@@ -156,30 +156,56 @@ def open_version_file(
         The open file, or `None` if no file matches. If the file is sealed, or is the node's copy for sharing with
             partners, its plaintext bytes are returned instead.
     """
-    path = AssetName.from_id(job.asset).unescaped_parts
-    for root in filter(Path.is_absolute, map(Path, (*settings.data, settings.results))):
-        for location in _FolderSource(root).iter_candidate_paths(job.asset, path, job.partition):
-            for candidate in (
-                get_results_folder(location) / version.digest,
-                location,
-                *list_earlier_versions(location),
-            ):
-                with contextlib.suppress(OSError, FileError):
-                    sealed = parse_sealed_file(candidate, file := OpenFile(candidate))
-                    is_candidate = sealed is None and file.size == version.size
-                    if (
-                        is_candidate
-                        and compute_salted_digest(file.compute_digest(), read_salt(candidate))
-                        == version.digest
-                    ):
-                        return file
-                    if sealed is None or sealed.digest != version.digest:
-                        continue
-                    if sealed.heading in dict(job.keys):
-                        return sealed.decrypt(dict(job.keys)[sealed.heading]).data
-    with contextlib.suppress(OSError, FileError):
+    # Search the configured directories, skipping files that can't be read or decrypted.
+    for path in _iter_version_paths(settings, job, version):
+        with contextlib.suppress(OSError, FileError):
+            content = _open_matching_file(path, job, version)
+            if content is not None:
+                return content
+
+    # Fall back on the node's own copy.
+    try:
         return _read_shared_file(job, version)
-    return None
+    except (OSError, FileError):
+        return None
+
+
+def _iter_version_paths(
+    settings: RunnerSettings, job: ResultPreviewJob, version: VersionContent
+) -> Iterator[Path]:
+    """Yield the paths at which a version may be: awaiting approval, current, or retained as an earlier version."""
+    name = AssetName.from_id(job.asset).unescaped_parts
+    for root in map(Path, (*settings.data, settings.results)):
+        if not root.is_absolute():
+            continue
+        for location in _FolderSource(root).iter_candidate_paths(job.asset, name, job.partition):
+            yield get_results_folder(location) / version.digest
+            yield location
+            yield from list_earlier_versions(location)
+
+
+def _open_matching_file(
+    path: Path, job: ResultPreviewJob, version: VersionContent
+) -> OpenFile | bytes | None:
+    """Open a file if it contains the version, or return its plaintext if it is sealed."""
+    file = OpenFile(path)
+    sealed = parse_sealed_file(path, file)
+    if sealed is not None:
+        return _decrypt_matching_file(sealed, job, version)
+    if file.size != version.size:
+        return None
+    digest = compute_salted_digest(file.compute_digest(), read_salt(path))
+    return file if digest == version.digest else None
+
+
+def _decrypt_matching_file(
+    sealed: SealedFile, job: ResultPreviewJob, version: VersionContent
+) -> bytes | None:
+    """Return a sealed file's plaintext, if the file contains the version and the job has its key."""
+    keys = dict(job.keys)
+    if sealed.digest != version.digest or sealed.heading not in keys:
+        return None
+    return sealed.decrypt(keys[sealed.heading]).data
 
 
 def _read_shared_file(job: ResultPreviewJob, version: VersionContent) -> bytes | None:
@@ -191,11 +217,9 @@ def _read_shared_file(job: ResultPreviewJob, version: VersionContent) -> bytes |
     """
     path = Path(version.shared_file)
     file = OpenFile(path)
-    keys = dict(job.keys)
-    if (sealed := parse_sealed_file(path, file)) is not None:
-        if sealed.digest != version.digest:
-            return None
-        return sealed.decrypt(keys[sealed.heading]).data if sealed.heading in keys else None
+    sealed = parse_sealed_file(path, file)
+    if sealed is not None:
+        return _decrypt_matching_file(sealed, job, version)
     view = file.open_view()
     data = view.read(version.size)
     salt = view.read()

@@ -20,9 +20,9 @@ from comity.node.client import PartnerAsset, ReadResponse
 from comity.node.client.runner_pipe import ExtractTableSpec
 from comity.protocol.errors import ConfigError
 from comity.protocol.exchange.sealing import SealedFileHeader
-from comity.steps.agent_queries.confinement import ProjectAccess, confine_project
+from comity.steps.query_runner.confinement import ProjectAccess, confine_project
 
-MODULE_NAME: Final = "comity.steps.agent_queries.project_process"
+MODULE_NAME: Final = "comity.steps.query_runner.project_process"
 _PROJECT_LOADER: Final = "comity.dagster_bridge.projects.agent_reads:load_confined_project"
 """The import path of the function that loads a project, which only the Dagster integration can do."""
 
@@ -151,7 +151,7 @@ class _ProjectServer:
             )
             return Reply()
         # These modules start threads, so they can't be imported before the process is confined.
-        from comity.steps.agent_queries import project_rows, sources
+        from comity.steps.query_runner import project_rows, sources
 
         if isinstance(message, Fetch):
             chunks = self._streams.setdefault(message.stream, project_rows.iter_stream_chunks(self._table))

@@ -18,7 +18,6 @@ from typing import Any, Final
 from comity.node.client import PermittedOutput
 from comity.node.client.runner_pipe import POLL_INTERVAL_S, DatabaseLoginsJob, DatabaseVersion
 from comity.protocol.bodies.engine_media_types import is_postgresql_table
-from comity.steps.agent_queries.sources import CANDIDATE_TABLES_MAX, PartitionLookup
 from comity.steps.enforcement.column_names import (
     find_filter_columns,
     find_matching_columns,
@@ -30,6 +29,7 @@ from comity.steps.engines.contents import measure_partition_as
 from comity.steps.engines.engine_base import Engine, EngineFailedError
 from comity.steps.engines.postgresql_snapshots import connect_read_only
 from comity.steps.engines.table import Table, TableName
+from comity.steps.query_runner.sources import CANDIDATE_TABLES_MAX, PartitionLookup
 from comity.steps.storage.content_digest import TABLE_CONTENT_MEDIA_TYPE
 from comity.steps.storage.interfaces import FileError, FileMissingError
 from comity.steps.tables.arrow import pa
@@ -210,7 +210,7 @@ def _select_needed_columns(engine: Engine, rows: str, request: PartitionLookup) 
     for column, name in zip(columns, names, strict=True):
         value = engine.quote_identifier(column) if name in needed else "null::boolean"
         cells.append(f"{value} as {engine.quote_identifier(name)}")
-    return f"(select {', '.join(cells)} from {rows} comity_rows)"
+    return f"(select {', '.join(cells)} from {rows} comity_rows)"  # noqa: S608  # the names are quoted
 
 
 def _list_needed_columns(names: list[str], permitted: PermittedOutput) -> list[str]:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final, Literal
 
-from comity.steps.agent_queries.column_types import convert_frame_for_extract
+from comity.steps.query_runner.partitions import convert_frame_for_extract
 from comity.steps.tables.arrow import Table, convert_to_arrow, pa, pd, redact_errors
 from comity.steps.tables.batches import BATCH_ROWS, LARGE_TABLE_BYTES
 from comity.steps.tables.data_frames import ARROW

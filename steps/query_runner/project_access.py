@@ -14,7 +14,7 @@ from typing import Final
 from comity.libraries.os_utils.memory_folder import prepare_memory_folder
 from comity.node.client.runner_pipe import RunnerSettings
 from comity.protocol.errors import ConfigError
-from comity.steps.agent_queries.confinement import ProjectAccess
+from comity.steps.query_runner.confinement import ProjectAccess
 
 _SERVICE_SOCKETS: Final = ("dbus", "systemd/private", "docker.sock", "containerd", "podman", "user")
 """The paths under `/run` of services that would start an unconfined program for their caller."""

@@ -1,0 +1,1 @@
+"""The runner that agents' queries and pooled queries share, which finds asset versions and applies permits to them."""
