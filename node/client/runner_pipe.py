@@ -266,7 +266,6 @@ class SiteResponseJob(msgspec.Struct, frozen=True, tag="MakeAnswer"):
     least_group: int
     needs_approval: bool
     let_go: bool
-    is_fifth_edition: bool
 
 
 class RecordResponseJob(msgspec.Struct, frozen=True, tag="Remember"):

@@ -43,7 +43,6 @@ from comity.node.intents.execution.out_of_date_versions import get_last_withdraw
 from comity.node.node_dir import pool_files
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.pooling import offers
-from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.exchange.frames import SiteResponseFrame
 from comity.protocol.pooling.records import QUERY_OPEN_S_MAX, SITE_RESPONSES
 
@@ -202,7 +201,6 @@ def _build_response_job(
         least_group=offer.body.least_group,
         needs_approval=bool(list_required_approvals(core.record_set, offer)),
         let_go=let_go,
-        is_fifth_edition=core.record_set.edition < Edition.SIXTH,
     )
 
 

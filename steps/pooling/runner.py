@@ -51,7 +51,7 @@ from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.pooling import recording
 from comity.steps.pooling.column_conversion import read_offered_file
 from comity.steps.pooling.compiler import compile_pooled_query
-from comity.steps.pooling.disclosure_checks import downgrade_to_fifth_edition, draft_response
+from comity.steps.pooling.disclosure_checks import draft_response
 from comity.steps.pooling.layers import GROUPS_KIND, PERSONS_KIND
 from comity.steps.pooling.offer_warnings import describe_risks
 from comity.steps.pooling.response_history import ResponseHistory
@@ -249,8 +249,7 @@ class SiteRunner(Runner):
         except PooledQueryError as exc:
             # If approval is required, even the size of a response must not be revealed before it is approved.
             raise ConfigError(str(exc)) if job.needs_approval else exc from None
-        response = downgrade_to_fifth_edition(draft.response) if job.is_fifth_edition else draft.response
-        file = recording.create_salted_file(msgspec.json.encode(response))
+        file = recording.create_salted_file(msgspec.json.encode(draft.response))
         if history is not None:
             history.save_draft(file.digest.hex(), draft.entry)
         version, file = recording.record_aggregates(
