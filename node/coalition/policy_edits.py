@@ -7,16 +7,12 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from comity.node.coalition.governance_files import FILE_BYTES_MAX
+from comity.node.node_dir.toml_edits import append_toml_items, set_toml_value
 from comity.protocol.decision_inputs.column_classes import filter_listed_columns
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import matches_pattern
 from comity.protocol.serialization.name_escaping import AssetName, escape_asset_pattern, unescape_asset_names
-from comity.protocol.serialization.toml_document import (
-    TomlDocument,
-    append_toml_items,
-    parse_toml,
-    set_toml_value,
-)
+from comity.protocol.serialization.toml_document import TomlDocument, parse_toml
 from comity.protocol.serialization.toml_values import quote_toml_string
 
 _SUBTABLE_HEADER: Final = re.compile(r"\s*\[\[?\s*assets\s*\.")

@@ -16,9 +16,9 @@ from comity.node.node_dir.address import (
 )
 from comity.node.node_dir.config import CONFIG_BYTES_MAX, Config, read_config
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.node_dir.private_files import read_toml, write_file
+from comity.node.node_dir.private_files import read_toml
+from comity.node.node_dir.toml_edits import overwrite_toml_file, set_toml_value
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.toml_document import set_toml_value
 from comity.protocol.serialization.toml_values import format_toml_value
 
 NO_ADDRESS: Final = "none"
@@ -103,4 +103,4 @@ def set_address(home: NodeDirectory, values: Sequence[str], listen: str | None) 
 
 def _update_toml_value(path: Path, bytes_max: int, key: str, value: str) -> None:
     text = set_toml_value(read_toml(path, bytes_max), key, value)
-    write_file(path.resolve(), text.encode(), mode=path.stat().st_mode & 0o777)
+    overwrite_toml_file(path, text)

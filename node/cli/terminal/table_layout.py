@@ -1,4 +1,7 @@
-"""Lays out text tables, wrapping cells only at spaces and slashes so that names and IDs stay intact."""
+"""Lays out text tables, wrapping cells only at spaces and slashes so that names and IDs stay intact.
+
+Rich's `Table` isn't used, because in a narrow terminal it splits IDs, truncates them, or omits whole columns.
+"""
 
 from __future__ import annotations
 
