@@ -5,8 +5,8 @@ from __future__ import annotations
 import base64
 import inspect
 import logging
-import secrets
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from itertools import groupby
 from pathlib import Path, PurePosixPath
@@ -22,6 +22,7 @@ from comity.dagster_bridge.introspection.column_facts import COLUMN_SCHEMA
 from comity.dagster_bridge.introspection.partitionings import build_partitions_definition
 from comity.dagster_bridge.introspection.partner_mappings import PARTITIONING, TRUNCATED, UNKNOWN
 from comity.dagster_bridge.ungoverned_tests import is_in_test_mode
+from comity.libraries.os_utils.atomic_files import write_atomically
 from comity.node.client import NodeClient, NodeError, NodeUnreachableError, PartnerAsset, ReadRequest
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import AssetName, AssetPartitionKey, split_asset_name
@@ -480,9 +481,5 @@ def _write_cache(home: NodeLocation | None, name: str, value: object) -> None:
     """Write a cache file to the node directory if possible, ignoring errors such as missing write permission."""
     if not isinstance(home, Path):
         return
-    temp_path = home / f".{secrets.token_hex(16)}.partial"
-    try:
-        temp_path.write_bytes(msgspec.json.encode(value))
-        temp_path.replace(home / name)
-    except OSError:
-        temp_path.unlink(missing_ok=True)
+    with suppress(OSError), write_atomically(home / name, sync=False) as file:
+        file.write(msgspec.json.encode(value))

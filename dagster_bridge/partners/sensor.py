@@ -17,6 +17,7 @@ from comity.dagster_bridge.introspection.asset_facts import get_asset_id_from_gr
 from comity.dagster_bridge.introspection.internals import partition_loading_context
 from comity.dagster_bridge.partners.assets import fetch_latest_partner_versions, resolve_client_and_node
 from comity.dagster_bridge.partners.target_partitions import map_to_target_partitions
+from comity.libraries.phrases import format_first_items
 from comity.node.client import NodeClient, NodeError, PartnerAsset
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import AssetName, split_asset_name
@@ -184,9 +185,8 @@ def _request_runs(
 ) -> dg.SensorResult | dg.SkipReason:
     missing = [asset for asset, versions in newest.items() if not versions]
     if missing:
-        more = f" and {len(missing) - _ASSETS_LISTED_MAX} more" if len(missing) > _ASSETS_LISTED_MAX else ""
         return dg.SkipReason(
-            f"Waiting for the first version of {', '.join(missing[:_ASSETS_LISTED_MAX])}{more}."
+            f"Waiting for the first version of {format_first_items(missing, _ASSETS_LISTED_MAX)}."
         )
     repository = context.repository_def
     if repository is not None and job_name is not None and repository.has_job(job_name):

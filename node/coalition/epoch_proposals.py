@@ -27,6 +27,7 @@ from comity.attestation.state_machines.next_epoch import (
     EpochDraft,
     read_proposal,
 )
+from comity.libraries.phrases import format_first_items
 from comity.node.client.governance_schemas import ProposalRequest
 from comity.node.client.problems import RequestRefusedError
 from comity.node.coalition.epoch_signing import list_signing_members
@@ -164,8 +165,7 @@ def _describe_policy_changes(core: CoalitionCore, before: Epoch, after: Epoch) -
     if old is None or new is None:
         return ""
     changed = sorted(name for name in old.keys() | new.keys() if old.get(name) != new.get(name))
-    more = len(changed) - PARTS_LISTED_MAX
-    return ", ".join(changed[:PARTS_LISTED_MAX]) + (f" and {more} more" if more > 0 else "")
+    return format_first_items(changed, PARTS_LISTED_MAX)
 
 
 def _collect_policy_parts(core: CoalitionCore, epoch: Epoch) -> dict[str, object] | None:

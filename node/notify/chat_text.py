@@ -11,6 +11,8 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Final
 from urllib.parse import quote
 
+from comity.libraries.phrases import format_first_items
+
 NAMES_MAX: Final = 3
 """The number of assets, causes, or problems to list."""
 NAME_CHARS_MAX: Final = 120
@@ -50,9 +52,7 @@ def _summarize_step(event: Mapping[str, Any]) -> str:
 
 
 def _format_names(names: Iterable[str]) -> str:
-    unique = list(dict.fromkeys(names))
-    listed = ", ".join(map(_format_name, unique[:NAMES_MAX]))
-    return f"{listed} and {len(unique) - NAMES_MAX} more" if len(unique) > NAMES_MAX else listed
+    return format_first_items([_format_name(name) for name in dict.fromkeys(names)], NAMES_MAX)
 
 
 def _format_name(name: str) -> str:

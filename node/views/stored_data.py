@@ -12,6 +12,7 @@ from collections.abc import Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
+from comity.libraries.phrases import format_first_items
 from comity.node.access_checks.list_losses import describe_suspect_export, iter_incomplete_lists
 from comity.node.client.expiry_schemas import HealthProblem
 from comity.node.client.export_responses import ExportsResponse
@@ -357,8 +358,7 @@ def iter_inspection_problems(core: CoalitionCore) -> Iterator[HealthProblem]:
 
 
 def _format_names(core: CoalitionCore, assets: Sequence[str]) -> str:
-    names = [format_local_asset_name(core, asset) for asset in assets[:LISTED_NAMES_MAX]]
-    return ", ".join(names) + (f", and {len(assets) - len(names)} more" if len(assets) > len(names) else "")
+    return format_first_items([format_local_asset_name(core, asset) for asset in assets], LISTED_NAMES_MAX)
 
 
 def _format_why_command(warning: StoredDataWarning) -> str:

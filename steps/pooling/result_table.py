@@ -8,11 +8,8 @@ from __future__ import annotations
 
 import importlib
 import math
-import os
 import re
-import secrets
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from decimal import Decimal
 from itertools import count
@@ -22,6 +19,7 @@ from typing import Any, Final, NamedTuple
 import duckdb
 import msgspec
 
+from comity.libraries.os_utils.atomic_files import write_atomically
 from comity.protocol.errors import ConfigError
 from comity.protocol.pooling.aggregates import PooledQueryError, SiteResponse
 from comity.protocol.pooling.display_tables import (
@@ -430,10 +428,9 @@ def write_result(result: ResultTable, path: Path) -> None:
         `ConfigError`: if the file can't be written, in which case `path` is unchanged.
     """
     require_result_path(path)
-    temp_path = path.with_name(f".comity-{secrets.token_hex(8)}")
     try:
-        with temp_path.open("xb") as file:
-            copy_permissions(temp_path, path)
+        with write_atomically(path) as file:
+            copy_permissions(Path(file.name), path)
             if path.suffix.lower() == ".csv":
                 file.write(_encode_csv(result))
             else:
@@ -441,14 +438,8 @@ def write_result(result: ResultTable, path: Path) -> None:
                     {"comity notes": "\n".join(result.notes)}
                 )
                 importlib.import_module("pyarrow.parquet").write_table(table_with_notes, file)
-            file.flush()
-            os.fsync(file.fileno())
-        temp_path.replace(path)
     except OSError as exc:
         raise ConfigError(f"Cannot write {path}: {exc.strerror}. Specify a different path.") from exc
-    finally:
-        with suppress(OSError):
-            temp_path.unlink()
 
 
 def _encode_csv(result: ResultTable) -> bytes:

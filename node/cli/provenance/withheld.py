@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Annotated, Final
 
+from comity.libraries.phrases import format_first_items
 from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.formatting import format_count, format_time_to_minute
 from comity.node.cli.terminal.options import CommonOptions, declare_argument
@@ -91,6 +92,4 @@ def withheld(
 
 
 def _format_withheld_values(rows: WithheldRows) -> str:
-    more = len(rows["values"]) - VALUES_SHOWN_MAX
-    shown_values = ", ".join(rows["values"][:VALUES_SHOWN_MAX])
-    return f"{shown_values}, and {more} more" if more > 0 else shown_values or "-"
+    return format_first_items(rows["values"], VALUES_SHOWN_MAX) or "-"

@@ -43,6 +43,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from comity.libraries.os_utils.atomic_files import write_atomically
 from comity.protocol.errors import ConfigError
 from comity.protocol.exchange.sealing import CONTENT_SALT_BYTES
 from comity.protocol.serialization.name_escaping import AssetName
@@ -233,26 +234,20 @@ class AssetFolder:
         Args:
             temp_path: the temporary file to use. By default, it has a random name.
         """
-        write_path = temp_path or path.with_name(f".{secrets.token_hex(16)}.partial")
+
+        def commit(written: Path, target: Path) -> None:
+            if self.group:
+                set_mode(written, GROUP_MODES.file)
+            copy_permissions(written, target, self._minimum_mode)
+            replace_file(written, target)
+
         with translate_disk_errors(f"Cannot write {path}"):
             self._create_folder(path.parent)
-            flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
-            handle = os.open(write_path, flags, self._modes.file)
-            try:
-                with os.fdopen(handle, "wb") as file:
-                    if isinstance(data, bytes):
-                        file.write(data)
-                    else:
-                        data(file)
-                    file.flush()
-                    os.fsync(file.fileno())
-                if self.group:
-                    set_mode(write_path, GROUP_MODES.file)
-                copy_permissions(write_path, path, self._minimum_mode)
-                replace_file(write_path, path)
-            except BaseException:
-                write_path.unlink(missing_ok=True)
-                raise
+            with write_atomically(path, mode=self._modes.file, temp_path=temp_path, commit=commit) as file:
+                if isinstance(data, bytes):
+                    file.write(data)
+                else:
+                    data(file)
             flush_folder(path.parent)
 
     def stage_without_lock(self, path: Path, data: bytes | Path) -> Path:

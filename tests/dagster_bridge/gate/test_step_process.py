@@ -16,15 +16,17 @@ from dagster_runs import NO_COMPUTE_LOGS
 
 pytestmark = pytest.mark.slow
 
-MODULES_MAX = 186
+MODULES_MAX = 188
 """Modules of Comity in a step's process. Each costs about a millisecond. Raise this only if steps need more."""
 NOT_NEEDED = (
     "cedarpy",
     "cryptography",
     "duckdb",
+    "httpx",
     "nacl",
     "pyarrow.parquet",
     "sqlglot",
+    "tomlkit",
     "trio",
     "comity.attestation",
     "comity.node.client.governance_schemas",

@@ -50,11 +50,7 @@ def iter_commands() -> Iterator[tuple[tuple[str, ...], Any]]:
     yield from walk((), typer.main.get_command(app))
 
 
-COMMANDS = [
-    (command_path, command)
-    for command_path, command in iter_commands()
-    if command_path[0] != "observe" and not command.hidden
-]
+COMMANDS = [(command_path, command) for command_path, command in iter_commands() if not command.hidden]
 """Without the former names of commands."""
 PROMISED = """
     node init | node start | node status | coalition new | coalition sign | coalition show | coalition join
@@ -398,7 +394,7 @@ def test_delegated_credential_can_only_narrow_permissions(temp_dir: Path) -> Non
         (("--kind", "automation"), "exactly one of --public FILE"),
         (("--node-key", "--kind", "automation", "--under", "x"), "--under and --key must be used together"),
         (("--node-key", "--kind", "automation", "--class", "Not A Class"), "Classes must be names"),
-        (("--node-key", "--kind", "automation", "--realm", "staging"), "preview/NAME"),
+        (("--node-key", "--kind", "automation", "--environment", "staging"), "preview/NAME"),
         (("--node-key", "--kind", "automation", "--asset", "a//b"), "Invalid asset pattern"),
         (("--node-key", "--kind", "automation", "--asset", "monthly*"), "Invalid asset pattern"),
     ],

@@ -159,7 +159,7 @@ async def test_withheld_rows_are_listed_only_by_writer_node(temp_dir: Path) -> N
         assert listed["days"] == 30
         assert [(row["rows"], row["values"]) for row in listed["withheld"]] == [(20, values)]
         command_output = (await run_cli(node, "withheld")).output
-        assert "0, 1, 2, 3, 4, 5, 6, 7, 8, 9, and 2 more" in command_output
+        assert "0, 1, 2, 3, 4, 5, 6, 7, 8, 9 and 2 more" in command_output
         assert "Values are retained for 30 days" in command_output
         assert (await run_cli(node, "withheld", "patients", "--json")).json["withheld"] == []
         assert (await run_cli(node, "withheld", "released@2026", "--json")).json["withheld"] == []
