@@ -161,23 +161,3 @@ nav:
 
 plugins:
   - search
-  # Messages and alerts of earlier releases name these pages.
-  - redirects:
-      redirect_maps:
-        causes.md: reference/causes.md
-        json.md: reference/json.md
-        logs.md: reference/log-events.md
-        metrics.md: reference/metrics.md
-        recovery/lost-key.md: recovery.md#lost-key
-        recovery/stolen-key.md: recovery.md#stolen-key
-        runbooks/certificate-ends.md: troubleshooting.md#certificate-expires
-        runbooks/clock.md: troubleshooting.md#clock-is-wrong
-        runbooks/credential-ends.md: troubleshooting.md#credential-expires
-        runbooks/disk-filling.md: troubleshooting.md#disk-is-filling
-        runbooks/intent-deferred.md: troubleshooting.md#step-is-deferred
-        runbooks/member-behind.md: troubleshooting.md#member-is-behind
-        runbooks/member-unreachable.md: troubleshooting.md#member-is-unreachable
-        runbooks/no-quorum.md: troubleshooting.md#no-quorum
-        runbooks/node-down.md: troubleshooting.md#node-is-down
-        runbooks/version-wrong.md: troubleshooting.md#version-is-invalidated
-        values.md: masking.md

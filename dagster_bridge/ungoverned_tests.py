@@ -101,10 +101,3 @@ def pytest_unconfigure() -> None:
 
 def pytest_report_header() -> str:
     return f"comity: every governed step {_UNGOVERNED_MESSAGE}"
-
-
-# Aliases for the names in earlier releases.
-in_test = is_in_test_mode
-place_of = resolve_storage_path
-say_ungoverned = log_ungoverned_step
-OUTCOME = UNGOVERNED_OUTCOME

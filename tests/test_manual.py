@@ -1,4 +1,4 @@
-"""Tests the manual's generated pages, navigation, old URLs, and site build, and its search in a real browser."""
+"""Tests the manual's generated pages, navigation, and site build, and its search in a real browser."""
 
 from __future__ import annotations
 
@@ -17,34 +17,8 @@ from manual.site import ZENSICAL, build_site
 from manual.words import count_words
 from system_tools import skip_or_fail_in_ci
 
-RELEASED_PAGES = (
-    *("attestation", "audit", "causes", "dagster", "dagster-reference", "dev", "exec", "formats", "join"),
-    *("json", "kubernetes", "logs", "masking", "offer", "policies", "policy-reference", "pool", "python"),
-    *("quickstart", "recovery", "remote-access", "stores", "troubleshooting", "workloads"),
-    *("reference/causes", "reference/json", "reference/metrics", "reference/report"),
-    *("reference/rule-attributes", "reference/settings"),
-    *("metrics", "operate", "rules", "threats", "values", "recovery/lost-key", "recovery/stolen-key"),
-    *("runbooks/certificate-ends", "runbooks/clock", "runbooks/credential-ends", "runbooks/disk-filling"),
-    *("runbooks/intent-deferred", "runbooks/member-behind", "runbooks/member-unreachable"),
-    *("runbooks/no-quorum", "runbooks/node-down", "runbooks/version-wrong"),
-)
-"""Pages that messages, generated files and deploy/ of released versions name."""
-RELEASED_ANCHORS = {
-    "operate.md": ("run-dagster-as-a-separate-user",),
-    "recovery.md": ("restore", "lost-key", "stolen-key"),
-    "troubleshooting.md": (
-        *("node-is-down", "no-quorum", "step-is-deferred", "member-is-unreachable", "member-is-behind"),
-        *("clock-is-wrong", "version-is-invalidated", "certificate-expires", "credential-expires"),
-        *("something-else-expires", "log-is-not-witnessed", "disk-was-set-back"),
-        *("member-contradicted-itself", "disk-is-filling"),
-    ),
-    "workloads.md": ("trust-the-dagster-daemon-as-a-launcher",),
-}
-"""Anchors that messages and alerts in released versions link to. Keep a renamed one as an `<a id>`."""
 DIARY = re.compile(r"another run|[Aa] test runs|was tried|were tried|\b(?=[a-f]*\d)[0-9a-f]{7,8}\b(?!\.\.\.)")
-
-
-NAVIGATION, REDIRECTS = (ROOT / "mkdocs.yml").read_text(encoding="utf-8").split("redirect_maps:")
+NAVIGATION = (ROOT / "mkdocs.yml").read_text(encoding="utf-8")
 
 
 def has_anchor(page: str, anchor: str) -> bool:
@@ -66,16 +40,6 @@ def test_navigation_lists_every_page() -> None:
     listed = re.findall(r" (\S+\.md)$", NAVIGATION, re.MULTILINE)
     pages = [page.relative_to(DOCS).as_posix() for page in DOCS.rglob("*.md")]
     assert sorted(listed) == sorted(pages)
-
-
-def test_pages_linked_from_released_versions_exist_or_redirect() -> None:
-    moved = [name for name in RELEASED_PAGES if not (DOCS / f"{name}.md").is_file()]
-    assert [name for name in moved if f" {name}.md: " not in REDIRECTS] == []
-
-
-@pytest.mark.parametrize("page", RELEASED_ANCHORS)
-def test_anchors_linked_from_released_versions_exist(page: str) -> None:
-    assert [anchor for anchor in RELEASED_ANCHORS[page] if not has_anchor(page, anchor)] == []
 
 
 @pytest.mark.slow
@@ -147,7 +111,6 @@ def test_site_build_is_retried_when_pages_are_missing(tmp_path, monkeypatch, idl
 async def test_site_search_finds_pages_by_industry_terms(copy: Path) -> None:
     shutil.copytree(DOCS, copy / "docs")
     assert build_site(copy) is None
-    assert "../troubleshooting.html#no-quorum" in (copy / "site/runbooks/no-quorum.html").read_text()
     expected_pages = {
         "masking": "masking.html",
         "k-anonymity": "masking.html",

@@ -108,7 +108,3 @@ class SigningIdentity:
         return verify_record(
             self.create_record(KIND_BY_BODY_TYPE[type(body)], body, at, **header), directory
         ).as_type(type(body))
-
-
-# Aliases for the names in earlier releases.
-Author = SigningIdentity

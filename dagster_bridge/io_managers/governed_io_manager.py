@@ -11,13 +11,12 @@ exactly the data that was hashed.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
-from inspect import signature
 from pathlib import Path
-from typing import Any, ClassVar, Final, TypeVar, cast, overload
+from typing import Any, ClassVar, Final, TypeVar, cast
 
 import dagster as dg
 from pydantic import Field
@@ -91,7 +90,7 @@ from comity.steps.storage.interfaces import (
     StoredVersion,
     describe_asset_partition,
 )
-from comity.steps.storage.samples_and_previews import IN_PLACE, get_output_folder
+from comity.steps.storage.samples_and_previews import IN_PLACE
 from comity.steps.storage.store import DEFAULT_RETAINED_VERSIONS, VERSIONS_MAX, Store
 from comity.steps.tables.formats import UnwritableError
 
@@ -187,24 +186,8 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         """Whether this IO manager can restore the previous version after a version is invalidated."""
         return "versioned" if self.versions else "swap"
 
-    @overload
-    def holds(self, kind: type, permitted: PermittedOutput) -> bool: ...
-    @overload
-    def holds(self, value: object) -> bool: ...
-    def holds(self, *given: Any, **named: Any) -> bool:
-        """Check whether a value may be a table, or a dict that maps partitions to tables.
-
-        The caller can pass either the value itself or its type.
-        """
-        holds: Callable[..., bool] = (
-            self._may_be_tabular_value if len(given) + len(named) == 1 else self._may_be_tabular_type
-        )
-        return holds(*given, **named)
-
-    def _may_be_tabular_value(self, value: object) -> bool:
-        return self.are_tables(value, ()) or isinstance(value, Mapping)
-
-    def _may_be_tabular_type(self, kind: type, permitted: PermittedOutput) -> bool:
+    def may_hold(self, kind: type, permitted: PermittedOutput) -> bool:
+        """Check whether values of a type may be tables, or dicts that map partitions to tables."""
         from comity.steps.tables.data_frames import RequestedTableType
 
         if issubclass(kind, self._written_kind):
@@ -212,16 +195,6 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         requested_type = RequestedTableType.from_annotation(kind, None)
         is_table = requested_type.kind is not None or hasattr(kind, "__arrow_c_stream__")
         return is_table or (requested_type.by_partition and bool(permitted.partition))
-
-    def may_hold(self, kind: type, permitted: PermittedOutput) -> bool:
-        """Check whether this IO manager's store may accept values of a type.
-
-        This is a backward-compatible wrapper around the `holds` method. A subclass written before Comity 0.3.0 may
-        override `holds` to take a value instead of a type. In that case, the default check is used instead of the
-        override.
-        """
-        takes_value = "value" in signature(self.holds).parameters
-        return self._may_be_tabular_type(kind, permitted) if takes_value else self.holds(kind, permitted)
 
     def are_tables(self, value: object, partitions: Sequence[str]) -> bool:
         """Check whether a value belongs in this IO manager's store, because it is a table or a dict of tables."""
@@ -251,52 +224,18 @@ class GovernedIOManager(dg.ConfigurableIOManager):
         manager: dg.IOManager = PickledValueStore(instance).manager
         return manager
 
-    @overload
-    def before_work(
-        self, course: StepLifecycle, key: dg.AssetKey, outputs: Sequence[PermittedOutput]
-    ) -> None: ...
-    @overload
-    def before_work(self, key: dg.AssetKey, outputs: Sequence[PermittedOutput], way: str) -> None: ...
-    def before_work(self, *given: Any, **named: Any) -> None:
-        """Check, before a step runs, that an asset's permitted outputs can be written.
-
-        Along with the asset's key and outputs, this method accepts either the step object or, in its older signature,
-        the step's execution mode.
-
-        Raises:
-            WriteRefused: if the store has no location for an output, or this version of Comity can't meet an obligation
-                in the permit.
-        """
-        has_way = "way" in named or any(isinstance(argument, str) for argument in given)
-        check: Callable[..., None] = self._check_writable_in_mode if has_way else self._check_writable_in_step
-        check(*given, **named)
-
     def prepare_step(
         self, course: StepLifecycle, key: dg.AssetKey, outputs: Sequence[PermittedOutput]
     ) -> None:
         """Check, before a step runs, that an asset's permitted outputs can be written.
 
-        This is a backward-compatible wrapper around the `before_work` method. If a subclass overrides that method with
-        its signature from before Comity 0.3.0, the override receives the older arguments.
+        Raises:
+            WriteRefused: if the store has no location for an output, or this version of Comity can't meet an obligation
+                in the permit.
         """
-        if "way" in signature(self.before_work).parameters:
-            self.before_work(key, outputs, get_output_folder(course.response))
-            self._check_writable_in_step(course, key, outputs)
-        else:
-            self.before_work(course, key, outputs)
-
-    def _check_writable_in_step(
-        self, lifecycle: StepLifecycle, key: dg.AssetKey, outputs: Sequence[PermittedOutput]
-    ) -> None:
         with translate_store_errors(WriteRefused, f"Cannot materialize {'/'.join(key.path)}", None):
             slots = [AssetPartition(tuple(key.path), output.partition) for output in outputs]
-            lifecycle.require_writable_store(self._build_store(), slots)
-
-    @raise_as_dagster_failures()
-    def _check_writable_in_mode(self, key: dg.AssetKey, outputs: Sequence[PermittedOutput], way: str) -> None:
-        with translate_store_errors(WriteRefused, f"Cannot materialize {'/'.join(key.path)}", None):
-            slots = [AssetPartition(tuple(key.path), output.partition) for output in outputs]
-            self._build_store().require_writable(way, slots, outputs)
+            course.require_writable_store(self._build_store(), slots)
 
     @raise_as_dagster_failures()
     def handle_output(self, context: dg.OutputContext, obj: object) -> None:

@@ -310,9 +310,6 @@ class GovernedRunCoordinator(dg.QueuedRunCoordinator):
         current = self._instance.get_run_by_id(run.run_id)
         return current is not None and (current.status, current.tags) == (run.status, run.tags)
 
-    # Aliases for the names in earlier releases.
-    look = poll_runs
-
 
 @contextlib.contextmanager
 def _log_and_suppress_errors(run: dg.DagsterRun) -> Generator[None]:

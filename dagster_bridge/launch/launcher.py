@@ -597,11 +597,6 @@ class GovernedRunLauncher(DelegatingRunLauncher, ConfigurableClass):
             type(self),
         )
 
-    # Aliases for the names in earlier releases.
-    client = get_client
-    place = resolve_node_location
-    tell_end = notify_run_ended
-
 
 def _describe_replacement_runs(permitted: list[str], waiting: list[str]) -> str:
     groups = (("The permitted assets", permitted), ("The assets that are still waiting", waiting))

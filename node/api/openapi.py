@@ -24,7 +24,6 @@ from comity.node.client.coalition_choice import COALITION_HEADER
 from comity.node.client.list_filters import NEXT_PAGE_HEADER, REMAINING_COUNT_HEADER
 from comity.node.client.node_version import VERSION_HEADER
 from comity.node.client.problems import ErrorResponse
-from comity.node.client.published_names import OPERATION_NAMES, publish_references, publish_schemas
 
 CONVENTIONS: Final = f"""\
 - Authenticate by sending a role's token as `Authorization: Bearer TOKEN`. No role can override a decision.
@@ -82,9 +81,9 @@ def build_openapi_document(info: Mapping[str, str], operations: Iterable[Operati
         "info": info,
         "tags": [{"name": name, "description": text} for name, text in ROLE_DESCRIPTIONS.items()],
         "security": [{_SCHEME: []}],
-        "paths": publish_references(paths),
+        "paths": paths,
         "components": {
-            "schemas": publish_schemas(schemas),
+            "schemas": schemas,
             "securitySchemes": {_SCHEME: {"type": "http", "scheme": "bearer"}},
         },
     }
@@ -96,8 +95,7 @@ def _build_operation_entry(operation: Operation, path: str, response_types: set[
     if operation.headers:
         responses[200]["headers"] = operation.headers
     responses |= dict.fromkeys(_PROBLEM_STATUSES, _build_content_entry(ErrorResponse, response_types))
-    prefix = OPERATION_NAMES.get(f"{operation.method} {path}", operation.function.__name__)
-    name = re.sub(r"\W", "_", f"{prefix}{path}")
+    name = re.sub(r"\W", "_", f"{operation.function.__name__}{path}")
     entry: dict[str, Any] = {
         "tags": [operation.tag],
         "summary": (operation.function.__doc__ or "").removesuffix("."),

@@ -181,23 +181,11 @@ class LogVerdict(msgspec.Struct, kw_only=True):
         """Whether the log check produced no findings and no caveats. This is `enforced` in `--json` output."""
         return not self.coverage.missing_count and not self.list_all_doubts()
 
-    def format_legacy_headline(self) -> str:
-        """Return the headline text of older report formats, which `--json` output still includes."""
-        if self.coverage.missing_count:
-            return self.words("summary.findings", count=self.coverage.missing_count)
-        if not self.is_enforcement_proved:
-            return self.words("summary.doubted")
-        unwitnessed_note = "" if self.confirmation.until else f" {self.words('summary.unwitnessed')}"
-        return self.words("summary.undoubted") + unwitnessed_note
-
     def to_json(self) -> dict[str, Any]:
         """Return the `enforced`, `timeline`, `restores`, and `log` keys of `--json` output."""
         fields = self.__struct_fields__
         log = {name: getattr(self, name) for name in fields[fields.index("logs") :]}
-        log |= {
-            "headline": self.format_legacy_headline(),
-            "exceptions": [doubt.text for doubt in self.list_all_doubts()],
-        }
+        log["exceptions"] = [doubt.text for doubt in self.list_all_doubts()]
         return dict(
             msgspec.to_builtins(
                 {

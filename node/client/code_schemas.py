@@ -89,8 +89,3 @@ class AssetCodeDetails(AssetCode):
     """Why a statement signed with the credential would not be valid."""
     note: str
     """A notice if pending requests for the asset use different code."""
-
-
-# Aliases for the names in earlier releases.
-CodeForm = CodeRequest
-CodeLook = AssetCodeDetails

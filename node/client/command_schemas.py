@@ -128,11 +128,3 @@ class PartnerAsset:
     """Whether the asset has partitions that this listing omits."""
     is_partition_stopped: bool = False
     """Whether the writer still shares the asset, but has stopped sharing this partition."""
-
-
-# Aliases for the names in earlier releases.
-ExplainAnswer = ExplainResponse
-VerificationAnswer = VerificationResponse
-VerificationForm = VerificationRequest
-WithdrawalAnswer = WithdrawalResponse
-WithdrawalForm = WithdrawalRequest

@@ -264,9 +264,6 @@ class WorkerAccess:
             raise ConfigError(error_message)
         return TlsAddress(host, port, _create_tls_context(self.ca))
 
-    # Aliases for the names in earlier releases.
-    address = parse_address
-
 
 def read_worker_access(environment: Mapping[str, str] = os.environ) -> WorkerAccess | None:
     """Read a worker's connection settings from environment variables, or return `None` if none of them is set.
@@ -343,7 +340,3 @@ def _read_ca_file(path: Path) -> str:
     if len(data) > CA_BYTES_MAX:
         raise ConfigError(f"{CA_VARIABLE}: {path} is larger than {CA_BYTES_MAX} bytes.")
     return data.decode("ascii", errors="replace")
-
-
-# Aliases for the names in earlier releases.
-worker_access = read_worker_access

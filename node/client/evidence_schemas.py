@@ -54,9 +54,6 @@ class StepMeasurement:
             sources=tuple(sorted(set(sources))),
         )
 
-    # Aliases for the names in earlier releases.
-    measurement = to_context_measurement
-
 
 @dataclass(frozen=True, slots=True)
 class ChallengesRequest:
@@ -123,7 +120,3 @@ class EvidenceCheck(TypedDict):
     """The boot registers by name. Empty at tier 0."""
     hint: str
     """A suggestion to use `--at`, if the result may depend on the evaluation time."""
-
-
-# Aliases for the names in earlier releases.
-ContextForm = StepMeasurement

@@ -96,7 +96,3 @@ class HealthProblem(TypedDict):
     """A human-readable description of the problem."""
     command: str
     """A command that helps resolve the problem. May be empty."""
-
-
-# Aliases for the names in earlier releases.
-Ending = ExpiringItem

@@ -637,8 +637,3 @@ class DecisionTraces(TypedDict):
     """The IDs of votes that this node does not have."""
     workings: list[VoteTrace]
     """The evaluation traces. Votes that are based on the same records share one trace."""
-
-
-# Aliases for the names in earlier releases.
-Reasons = WhyResponse
-DecisionWorkings = DecisionTraces

@@ -82,7 +82,3 @@ class ExportsResponse:
     """
     inactive: list[str] = field(default_factory=list[str])
     """The IDs of assets omitted from `exports` because they are retired, or have not run since losing their entry."""
-
-
-# Aliases for the names in earlier releases.
-Exports = ExportsResponse

@@ -6,8 +6,7 @@ These types contain only names and counts, never values from a table.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from importlib import import_module
-from typing import TYPE_CHECKING, Final, Literal, TypeAlias
+from typing import Final, Literal, TypeAlias
 
 from comity.node.client.column_schemas import ColumnShape
 from comity.protocol.decision_inputs.column_classes import filter_listed_columns
@@ -202,15 +201,3 @@ class DirectWriteResponse:
     """Whether the asset has an entry of its own, and counts only because a step without outputs sends it."""
     is_enforced: bool = False
     """Whether an export in `renamed` is outside audit mode, so that its successor is stopped even in audit mode."""
-
-
-_MOVED_NAMES: Final = ("ColumnState", "ExportColumn", "Exports", "ExportsResponse", "ExportState")
-"""The names that earlier releases defined here. They are imported on first use, because steps don't need them."""
-
-# Type checkers would accept any name from a module that has this function.
-if not TYPE_CHECKING:
-
-    def __getattr__(name: str) -> object:
-        if name in _MOVED_NAMES:
-            return getattr(import_module("comity.node.client.export_responses"), name)
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -567,12 +567,3 @@ class AuditModeReport(TypedDict):
     """The unclassified columns that probably need a class, and the assets at which classes stop propagating."""
     enforced: list[str]
     """The assets that were materialized in audit mode during this period and are now enforced."""
-
-
-# Aliases for the names in earlier releases.
-Departure = DepartureImpact
-TakenRecord = SubmitRecordResponse
-NamedRecord = RecordMatch
-OpenedInvitation = InvitationResponse
-PageLink = WebUiLink
-ObservationReport = AuditModeReport

@@ -284,19 +284,3 @@ class ProposalWithdrawalRequest:
 
     draft: str
     reason: str = ""
-
-
-# Aliases for the names in earlier releases.
-GovernedForm = GovernedAssetsResponse
-ReleaseAnswer = ReleaseResponse
-ReleaseForm = ReleaseRequest
-KeptResults = RetainedVersions
-OldVersion = OutOfDateVersion
-DeletionForm = DeletionRequest
-DeletionAnswer = DeletionResponse
-DraftForm = DraftPolicies
-DecisionTrialForm = DecisionTrialRequest
-DecisionTrialAnswer = DecisionTrialResponse
-ProposalForm = ProposalRequest
-InvitationForm = InvitationRequest
-DeclineForm = ProposalWithdrawalRequest

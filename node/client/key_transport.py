@@ -133,8 +133,3 @@ class KeyUnwrapper:
             return dict(msgspec.msgpack.decode(pairs, type=_Pairs))
         except (InvalidTag, ValueError, msgspec.DecodeError):
             raise ConfigError("Cannot decrypt the keys received from the asset's writer.") from None
-
-
-# Aliases for the names in earlier releases.
-KeysForm = KeysRequest
-KeysAnswer = KeysResponse

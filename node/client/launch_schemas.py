@@ -152,18 +152,3 @@ def compute_continuation_id(run: str, part: int = 0) -> str:
 def is_continuation(run: str, first: str) -> bool:
     """Check whether the run ID `run` belongs to one of the runs that replace the original run `first`."""
     return any(compute_continuation_id(first, part) == run for part in range(CONTINUATIONS_MAX))
-
-
-# Aliases for the names in earlier releases.
-EndedRunAnswer = AbandonRunResponse
-EndedRunForm = AbandonRunRequest
-LaunchAnswer = LaunchResponse
-LaunchForm = LaunchRequest
-LaunchedStep = LaunchStepSpec
-RunStanding = HeldRunStatus
-StandingsForm = RunStatusRequest
-continuation_of = compute_continuation_id
-continues = is_continuation
-LAUNCHED_LATER_MAX = LAUNCH_LATER_STEPS_MAX
-LAUNCHED_STEPS_MAX = LAUNCH_STEPS_MAX
-RUNS_ASKED_MAX = RUNS_PER_REQUEST_MAX

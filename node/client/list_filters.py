@@ -64,8 +64,3 @@ class ListPage:
     rows: list[Any]
     next: str = ""
     left_out: int = 0
-
-
-# Aliases for the names in earlier releases.
-Selection = ListFilter
-Listed = ListPage

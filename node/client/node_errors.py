@@ -193,9 +193,3 @@ def parse_error_response(status: int, data: bytes) -> NodeError:
         error_class = NodeFaultError if status >= http.client.INTERNAL_SERVER_ERROR else InvalidResponseError
     code = problem.code or error_class.default_code
     return error_class(problem.message, code=code, hint=problem.hint or HINTS.get(code, ""))
-
-
-# Aliases for the names in earlier releases.
-AnswerInvalidError = InvalidResponseError
-FormInvalidError = InvalidRequestError
-TokenWrongError = InvalidTokenError

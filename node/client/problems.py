@@ -89,7 +89,3 @@ def parse_hex_id(text: str, field_name: str) -> bytes:
 def format_truncated_list(names: Sequence[str]) -> str:
     """Join the first `LISTED_NAMES_MAX` names with commas, and append an ellipsis if there are more."""
     return ", ".join(names[:LISTED_NAMES_MAX]) + (", ..." if len(names) > LISTED_NAMES_MAX else "")
-
-
-# Aliases for the names in earlier releases.
-Refused = RequestRefusedError

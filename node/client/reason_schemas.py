@@ -27,9 +27,6 @@ class CodedReason:
         text = f"{self.code} ({parameters_text})" if parameters_text else self.code
         return self.message or (f"{text}, from the rule {self.rule}" if self.rule else text)
 
-    # Aliases for the names in earlier releases.
-    in_words = describe
-
 
 @dataclass(frozen=True, slots=True)
 class GovernanceSummary:
@@ -43,8 +40,3 @@ class GovernanceSummary:
     data_classes: list[str] = field(default_factory=list[str])
     authority_classes: list[str] = field(default_factory=list[str])
     restrictions: list[CodedReason] = field(default_factory=list[CodedReason])
-
-
-# Aliases for the names in earlier releases.
-GovernanceForm = GovernanceSummary
-TermForm = CodedReason

@@ -88,7 +88,3 @@ class ResultPreviewJob(msgspec.Struct, frozen=True, tag="Look"):
     person: str
     keys: list[tuple[SealedFileHeader, bytes]] = []
     """The keys of both versions, if they are sealed."""
-
-
-# Aliases for the names in earlier releases.
-LookPart = ResultPreviewSection

@@ -12,8 +12,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
-from importlib import import_module
-from typing import TYPE_CHECKING, Final, Literal, TypeAlias
+from typing import Final, Literal, TypeAlias
 
 from comity.node.client.column_schemas import ColumnCopy
 from comity.node.client.delivery_schemas import ExportRoute
@@ -258,10 +257,6 @@ class SourceManifest:
         positions = {name: [new_indexes[index] for index in old] for name, old in indexes_by_asset.items()}
         return SourceManifest([self.lists[index] for index in new_indexes], positions)
 
-    # Aliases for the names in earlier releases.
-    digests = compute_digests
-    only = select_assets
-
 
 @dataclass(frozen=True, slots=True)
 class ProjectPolicyFiles:
@@ -415,11 +410,6 @@ class PermittedOutput:
         known = set(filter_listed_columns(names, (*allowlist, *self.export.withhold, *self.export.noted)))
         return [name for name in names if name not in known]
 
-    # Aliases for the names in earlier releases.
-    allowed = filter_allowed_columns
-    columns_to_describe = find_columns_to_profile
-    has_list = has_allowlist
-
 
 @dataclass(frozen=True, slots=True)
 class PartitionReference:
@@ -567,10 +557,6 @@ class StepResponse:
     def declined_approvals(self) -> list[CodedReason]:
         """The causes that report who declined to approve the step."""
         return [cause for cause in self.causes if cause.code == "approval_declined"]
-
-    # Aliases for the names in earlier releases.
-    declined = declined_approvals
-    waits_for = waiting_reasons
 
 
 _MISSING_VOUCHER_CODES = frozenset(
@@ -923,58 +909,3 @@ class PublicationRequest:
     """The exchange directory, which is shared with partners."""
     wildcard: str = ""
     """The pattern that matched the asset. Empty if the asset was listed by name."""
-
-
-# Aliases for the names in earlier releases.
-ActuationAnswer = MaterializationResponse
-ActuationForm = MaterializationRequest
-CheckAnswer = CheckResponse
-CheckForm = CheckRequest
-ColumnNoteForm = ColumnAnnotationSpec
-DiscardAnswer = DiscardResponse
-DiscardForm = DiscardRequest
-InputForm = InputSpec
-LeftOut = OmittedOutput
-OutputForm = OutputSpec
-PublishedForm = PublicationRequest
-ReadAnswer = ReadResponse
-ReadForm = ReadRequest
-RefusalAnswer = RefusalResponse
-RefusalForm = RefusalRequest
-SourcesForm = SourceManifest
-StartAnswer = StartResponse
-StartForm = StartRequest
-StepAnswer = StepResponse
-StepForm = StepRequest
-WayTried = ExecutionModePrediction
-WithheldForm = WithheldData
-STARTED_TOGETHER_MAX = ADDITIONAL_PARTITIONS_MAX
-TableReadForm = TableReadRequest
-TableReadAnswer = TableReadResponse
-FailureForm = FailureRequest
-FailureAnswer = FailureResponse
-
-_MOVED_NAMES: Final = (
-    "AssetWeight",
-    "ExplainAnswer",
-    "ExplainResponse",
-    "PartnerAsset",
-    "VerificationAnswer",
-    "VerificationForm",
-    "VerificationRequest",
-    "VerificationResponse",
-    "WeightComponent",
-    "WithdrawalAnswer",
-    "WithdrawalForm",
-    "WithdrawalRequest",
-    "WithdrawalResponse",
-)
-"""The names that earlier releases defined here. They are imported on first use, because steps don't need them."""
-
-# Type checkers would accept any name from a module that has this function.
-if not TYPE_CHECKING:
-
-    def __getattr__(name: str) -> object:
-        if name in _MOVED_NAMES:
-            return getattr(import_module("comity.node.client.command_schemas"), name)
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

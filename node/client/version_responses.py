@@ -775,10 +775,6 @@ class ExecReport(TypedDict):
     """The outputs, keyed by name."""
 
 
-# Aliases for the names in earlier releases.
-AssetsMade = DerivedAssetsResponse
-
-
 class DbtModelReport(TypedDict):
     """What happened to one selected model in a `comity dbt` command."""
 

@@ -25,8 +25,7 @@ READ_ONLY_COMMANDS: Final = _parse_command_list(
     """audit, usage, uses, waiting, why, withheld, agent list, agent show, code list, code show, coalition list,
     coalition proposals, coalition roots, coalition show, credential list, credential revocations, decision list,
     decision show, intent explain, intent list, intent show, lineage export, lineage show, node doctor, node status,
-    audit-mode report, observe report,
-    policy test, record show, release list, transition list, verification list, worker list"""
+    audit-mode report, policy test, record show, release list, transition list, verification list, worker list"""
 )
 """Read-only commands.
 

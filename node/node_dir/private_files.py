@@ -165,7 +165,3 @@ def _change_owner(descriptor: int, target_stat: os.stat_result) -> None:
     current_stat = os.fstat(descriptor)
     if (current_stat.st_uid, current_stat.st_gid) != (target_stat.st_uid, target_stat.st_gid):
         os.fchown(descriptor, target_stat.st_uid, target_stat.st_gid)
-
-
-# Aliases for the names in earlier releases.
-PUBLIC = WORLD_READABLE

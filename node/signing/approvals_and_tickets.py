@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, overload
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -14,9 +14,7 @@ from comity.attestation.evaluation.approvals import DECLINED
 from comity.node.client.json_values import to_json_value
 from comity.node.messages.escaping import is_visible
 from comity.node.messages.validation_errors import describe_validation_error
-from comity.node.signing import step_options
 from comity.node.signing.context import CLOCK_SKEW_S, decode_credential_body, decode_expected_body, now
-from comity.protocol import limits
 from comity.protocol.bodies.execution import Intent, LaunchTicket, Observation
 from comity.protocol.bodies.governance import Credential, Revocation
 from comity.protocol.errors import ConfigError
@@ -26,22 +24,7 @@ from comity.protocol.serialization.identifiers import PRINTABLE_PATTERN, is_patt
 from comity.protocol.serialization.name_escaping import qualify_asset_pattern
 
 if TYPE_CHECKING:
-    from pathlib import Path
-
     from comity.node.client.responses import IntentDetails
-    from comity.node.client.step_schemas import StepRequest
-
-# Programs written for earlier releases import these names from this module.
-NO_CODE: Final = step_options.EMPTY_CODE_DIGEST
-RECORD_BYTES_MAX: Final = limits.RECORD_BYTES_MAX
-STEP_BYTES_MAX: Final = step_options.STEP_BYTES_MAX
-StepWords = step_options.StepOptions
-BEFORE_S: Final = CLOCK_SKEW_S
-
-
-def step_form(file: Path | None, words: step_options.StepOptions) -> StepRequest:
-    """Build a step's request. This is a backward-compatible wrapper around `build_step_request`."""
-    return step_options.build_step_request(file, words)
 
 
 def decode_intent_body(record: SignedRecord) -> Intent:
@@ -53,32 +36,15 @@ def decode_intent_body(record: SignedRecord) -> Intent:
     return decode_expected_body(record, Intent, "an intent")
 
 
-@overload
-def build_intent_for_display(details: IntentDetails, record: SignedRecord) -> IntentDetails: ...
-@overload
-def build_intent_for_display(*, said: IntentDetails, record: SignedRecord) -> IntentDetails: ...
-def build_intent_for_display(
-    details: IntentDetails | None = None,
-    record: SignedRecord | None = None,
-    *,
-    said: IntentDetails | None = None,
-) -> IntentDetails:
+def build_intent_for_display(details: IntentDetails, record: SignedRecord) -> IntentDetails:
     """Return the details of an intent to show to an approver.
 
     The ID, member, time, environment, requester, purpose, body, and digest are taken from the intent's signed record.
     The remaining fields, including `run` and `assets`, come from `details`, the node's description of the intent.
 
-    Args:
-        said: an alias for `details`, for programs written before Comity 0.4.0.
-
     Raises:
         ConfigError: if the record is not an intent.
     """
-    if details is None:
-        details = said
-        said = None
-    if details is None or record is None or said is not None:
-        raise TypeError("build_intent_for_display() takes a record, and either `details` or `said`")
     body = decode_intent_body(record)
     return {
         **details,
@@ -280,16 +246,3 @@ def sign_launch_ticket(holder: SigningIdentity, words: TicketOptions) -> SignedR
     except msgspec.ValidationError as exc:
         raise ConfigError(f"Invalid launch ticket: {describe_validation_error(exc, raw)}") from exc
     return holder.create_record("launch_ticket", body, at)
-
-
-# Aliases for the names in earlier releases.
-TicketWords = TicketOptions
-approval = sign_approval
-approval_notes = list_approval_warnings
-beyond_credential = find_ticket_scope_problems
-declining = sign_decline
-intent_body = decode_intent_body
-launch_ticket = sign_launch_ticket
-require_reason = validate_decline_reason
-shown_intent = build_intent_for_display
-withdrawal = sign_withdrawal

@@ -29,7 +29,6 @@ from comity.node.node_dir.node_directory import (
 from comity.node.node_dir.private_files import WORLD_READABLE, read_file, write_file
 from comity.protocol.errors import ConfigError, DecodeError
 from comity.protocol.limits import RECORD_BYTES_MAX
-from comity.protocol.serialization import name_escaping
 from comity.protocol.serialization.encoding import CanonicalStruct
 from comity.protocol.serialization.identifiers import DIGEST_BYTES, SpiffeId, get_member_id, matches_type
 from comity.protocol.serialization.name_escaping import add_indefinite_article
@@ -55,21 +54,11 @@ POLL_INTERVAL_S: Final = 0.1
 """The interval between checks of whether a starting node is ready."""
 PREFIX_MIN: Final = 6
 """The minimum number of hex digits in an abbreviated ID."""
-DAY_S: Final = 86_400
-"""Seconds in a day. Programs written for earlier releases import this constant from this module."""
 
 
 def now() -> int:
     """Return the current Unix time in whole seconds, according to this machine's clock."""
     return SystemClock().now()
-
-
-def whole_pattern(member: str, text: str) -> str:
-    """Qualify an asset pattern with the member's domain.
-
-    This wraps `name_escaping.qualify_asset_pattern` with the signature that programs written for earlier releases use.
-    """
-    return name_escaping.qualify_asset_pattern(text, member=member)
 
 
 def make_passphrase_reader(file: Path | None) -> PassphraseCallback:
@@ -533,27 +522,6 @@ class SigningContext:
             result["told"] = self.create_operator_client().submit_record(record.to_bytes()).get("told", [])
         return result
 
-    # Aliases for the names in earlier releases.
-    await_start = wait_for_node_startup
-    bridge = create_bridge_client
-    coalition = read_coalition_file
-    coalition_id = read_coalition_id
-    config = read_config
-    credential = load_credential
-    domains = read_member_domains
-    domains_told = read_disclosable_domains
-    holder = load_holder_identity
-    holding = with_record_coalition
-    id_of = resolve_record_id
-    of = from_directory
-    operator = create_operator_client
-    organization = load_organization_identity
-    place = resolve_key_location
-    reader = create_reader_client
-    record = load_record
-    require_made = require_node_directory
-    within = with_coalition
-
 
 def write_record(out: Path, record: SignedRecord) -> None:
     """Write a record to a new file. An existing file is never overwritten, because it might be a key.
@@ -642,17 +610,3 @@ def qualify_subject(member: str, text: str) -> str:
             " subjects."
         )
     return spiffe_id
-
-
-# Aliases for the names in earlier releases.
-Hand = SigningContext
-body_of = decode_expected_body
-credential_body = decode_credential_body
-decoded = parse_signed_record
-is_id = is_record_id
-is_prefix = is_record_id_prefix
-passphrase_from = make_passphrase_reader
-whole_subject = qualify_subject
-BEFORE_S = CLOCK_SKEW_S
-LOOK_EVERY_S = POLL_INTERVAL_S
-STARTING_S = STARTUP_TIMEOUT_S

@@ -342,7 +342,7 @@ def _suggest_enforcement(
         advice = "enforce it if this outcome is what you want; otherwise, change " + (
             f"the rule {observation.cause.rule}" if observation.cause.rule else "the policy"
         )
-    return advice, f"comity observe end {quote_for_shell(format_local_asset_name(core, first))}"
+    return advice, f"comity audit-mode end {quote_for_shell(format_local_asset_name(core, first))}"
 
 
 def _needs_allowlist(core: CoalitionCore, asset: str) -> bool:
@@ -390,7 +390,7 @@ def _suggest_lineage_fix(core: CoalitionCore, asset: str, observation: AuditMode
     if core.read_audit_mode().covers(asset):
         return (
             f"enforce {display_name} first, because {_SAME_STEP}",
-            f"comity observe end {quote_for_shell(display_name)}",
+            f"comity audit-mode end {quote_for_shell(display_name)}",
         )
     if asset in observation.beside:
         return (

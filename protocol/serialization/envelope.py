@@ -145,9 +145,6 @@ class SignedRecord:
         signatures = [[signature.key, signature.suite, signature.value] for signature in self.signatures]
         return _encode_parts([PAYLOAD_TYPE, self.header_bytes, signatures, self.body_bytes or b""])
 
-    # Aliases for the names in earlier releases.
-    encoded = to_bytes
-
 
 def encode_dsse_pae(payload_type: str, payload: bytes) -> bytes:
     """Return the DSSE v1 pre-authentication encoding (PAE) of a payload.

@@ -161,7 +161,3 @@ def are_patterns_overlapping(one: str, other: str) -> bool:
         if first != second and "*" not in (first, second):
             return False
     return len(left) == len(right)
-
-
-# Aliases for the names in earlier releases.
-SHOWN = PRINTABLE_PATTERN

@@ -103,10 +103,6 @@ class Table:
             )
         )
 
-    # Aliases for the names in earlier releases.
-    is_named = matches_name
-    parts = split_name
-
 
 @dataclass(frozen=True, slots=True)
 class Query:

@@ -179,11 +179,6 @@ class Asset:
             return NamedFileStore(file.parent, name=file.name, format=file.suffix[1:].lower())
         return default if self.store is None else resolve_store_option(self.store)
 
-    # Aliases for the names in earlier releases.
-    column_notes = build_column_annotations
-    require_notes_fit = validate_column_annotations
-    store_or = resolve_store
-
 
 def parse_assets(entries: Iterable[Asset | str] | Asset | str, option: str) -> list[Asset]:
     """Convert the `inputs` or `outputs` argument of `comity.step` to a list of `Asset` objects.

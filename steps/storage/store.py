@@ -168,12 +168,3 @@ class Store(ABC):
             with self.get_storage(folder).open_batch() as storage:
                 for slot, table in batch:
                     storage.write_ungoverned(slot, table)
-
-    # Aliases for the names in earlier releases.
-    copies = get_partner_copies
-    described = resolve_written_tables
-    input = get_input_asset
-    is_written = is_written_table
-    own = get_own_asset
-    require_place = require_writable
-    storage = get_storage

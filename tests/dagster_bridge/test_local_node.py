@@ -151,7 +151,7 @@ def test_project_without_policy_runs_unchanged_in_audit_mode(
     assert sorted(path.name for path in (project / "production").iterdir()) == ["counted", "released", "sent"]
     assert f"comity policy template {project}/comity" in capfd.readouterr().err
     assert "local.test/released is in audit mode" in run_comity("why", "released").output
-    report_output = run_comity("observe", "report").output
+    report_output = run_comity("audit-mode", "report").output
     assert "comity policy template comity --dagster ." in report_output
     assert "comity audit-mode end" not in report_output
 

@@ -25,7 +25,7 @@ def test_audit_mode_report_asks_for_an_allowlist_before_enforcement(tmp_path):
             return {row["command"] for row in report["observations"] if row["in_newest"]}
 
         assert list_suggested_commands("outgoing") == {"comity policy review"}
-        assert list_suggested_commands('outgoing\nkeep = ["city"]') == {"comity observe end export"}
+        assert list_suggested_commands('outgoing\nkeep = ["city"]') == {"comity audit-mode end export"}
 
 
 def test_review_does_not_list_an_opt_out_list_as_a_source(tmp_path):

@@ -82,7 +82,7 @@ def withdraw(study, *names):
 def sweep(study, shared):
     """Returns the problems, and the number of copies whose deletion is signed."""
     _, problems = study.build_step_options(study.north, **shared)["store"].copy_approved(study.north.bridge)
-    old = study.north.comity("uses", "released", "--made", "--coalition", "study")["out_of_date"]
+    old = study.north.comity("uses", "released", "--downstream", "--coalition", "study")["out_of_date"]
     return problems, next(entry["copies_deleted"] for entry in old if entry["asset"] == RELEASED)
 
 

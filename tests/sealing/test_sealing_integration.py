@@ -122,7 +122,9 @@ def test_own_policy_seals_study_copy_and_withdrawal_revokes_key_access(study_har
 
     # The institute has shared its result with nobody.
     def list_deletion_flags():
-        outdated_results = north.comity("uses", "released", "--made", "--coalition", "study")["out_of_date"]
+        outdated_results = north.comity("uses", "released", "--downstream", "--coalition", "study")[
+            "out_of_date"
+        ]
         return [result["deleted"] for result in outdated_results if result["asset"] == f"{INSTITUTE}/pooled"]
 
     wait_until_truthy(lambda: list_deletion_flags() == [0])

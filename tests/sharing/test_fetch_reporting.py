@@ -224,7 +224,7 @@ def test_withdrawal_lists_recipient_but_no_copy_to_delete(study_harness):
     run_source_step(people, pd.DataFrame({"name": ["Bo", MARKER]}), **study.build_step_options(study.north))
     wait_until_truthy(lambda: study.list_shared_generations() == [])
 
-    old = wait_until_truthy(lambda: study.north.comity("uses", "released", "--made")["out_of_date"])[0]
+    old = wait_until_truthy(lambda: study.north.comity("uses", "released", "--downstream")["out_of_date"])[0]
     assert (old["asset"], old["had"], old["copied"]) == (f"{NORTH}/released", [INSTITUTE, NORTH], 0)
     _, page = build_report(study, "report", "--outcome", "copied")
     assert f"<td>{NORTH}/released</td><td>1</td><td>{INSTITUTE}, {NORTH}</td><td>no known copies</td>" in page

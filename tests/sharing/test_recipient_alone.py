@@ -57,13 +57,13 @@ coalition admit {{card}} --out admit.toml
 coalition rekey --add {{public}} --out rekey.toml
 coalition new --name mine --card {{card}} --taxonomy open-taxonomy.toml --policy open.toml --out mine.toml
 coalition create-successor mine.toml --card {{card}} --out successor.toml
-coalition succeed mine.toml --card {{card}} --out successor.toml --force
+coalition create-successor mine.toml --card {{card}} --out successor.toml --force
 
 audit-mode start '**'
-observe start '*/**'
+audit-mode start '*/**'
 
 audit-mode end '**'
-observe end '*/**'
+audit-mode end '*/**'
 preview start pr-1 --class data-steward
 preview accept pr-1
 worker issue w1 --asset '**' --out worker.json
@@ -75,14 +75,14 @@ export spending --from {{copy}} --source-asset {CARDS} --to exported.csv
 adopt {CARDS} --wait 0
 inspect {CARDS}
 lineage link {{home}}
-lineage carry {{home}}
+lineage link {{home}}
 renew --yes
 node backup lab.backup --new-secret
 node restore --confirm
 key new other.pem
 key share pseudonyms --out shared.key --new
 key import shared.key
-key take shared.key
+key import shared.key
 key seal {{exchange}}
 key unseal {{exchange}} --backup lab.backup
 record show {{version}} --out version.record

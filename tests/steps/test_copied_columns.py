@@ -511,11 +511,11 @@ def test_audit_mode_flags_unclassified_columns_by_their_values(north):
     def audited(patients: pd.DataFrame) -> pd.DataFrame:
         return patients.assign(line="+49 30 1234567")
 
-    north.comity("observe", "start", "own/audit/**")
+    north.comity("audit-mode", "start", "own/audit/**")
     export("own/audit/script", lambda table: table.assign(x=table.email))
     materialize_assets(GovernedFilesIOManager(base="data"), audited)
-    assert [gap["columns"] for gap in north.comity("observe", "report")["left_open"]] == [["line"], ["x"]]
-    assert "x (its values look like email addresses)" in north.run_for_output("observe", "report")
+    assert [gap["columns"] for gap in north.comity("audit-mode", "report")["left_open"]] == [["line"], ["x"]]
+    assert "x (its values look like email addresses)" in north.run_for_output("audit-mode", "report")
     assert list(read_stored("own/audit/script")) == ["email", "days", "x"]
     assert not any(
         re.search(rb"30 ?1234567", data)

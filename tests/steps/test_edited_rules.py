@@ -174,9 +174,9 @@ def test_unpublished_edit_only_warns_in_audit_mode_and_previews(north):
         "--class",
         "data-steward",
     )
-    north.comity("credential", "issue", *automation, "--realm", "preview/pr-1", "--coalition", "home")
+    north.comity("credential", "issue", *automation, "--environment", "preview/pr-1", "--coalition", "home")
     preview = request_step(north, "region_a", credential="preview/pr-1")
-    north.comity("observe", "start", "*/region_a")
+    north.comity("audit-mode", "start", "*/region_a")
     audited_response = request_step(north, "region_a")
     assert preview.permit
     assert audited_response.in_audit_mode

@@ -493,7 +493,7 @@ def test_unsupported_rule_in_fourth_edition_coalition_prompts_upgrade():
 
 def test_commands_use_terminology_of_manual(north):
     assert "audit mode: */Fälle" in north.run_for_output("audit-mode", "start", "*/Fälle", "elsewhere")
-    assert "elsewhere" in north.run_for_output("observe", "report")
+    assert "elsewhere" in north.run_for_output("audit-mode", "report")
     assert "waives its consent right" in north.run_for_output("waive", "--asset", "elsewhere")
     assert north.comity("invalidate", "patients", "--check", "wrong")["counts"]
     assert "invalidated" in north.run_for_output("why", "patients")

@@ -158,7 +158,7 @@ class Alliance:
 
 
 def describe_causes(response):
-    return {cause.code: cause.in_words() for cause in response.causes}
+    return {cause.code: cause.describe() for cause in response.causes}
 
 
 def find_missing_voucher_causes(member, output, *inputs):

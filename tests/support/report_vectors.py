@@ -172,7 +172,7 @@ def _generate_two_day_reports(directory):
             {},
         )
         node_without_checkpoints = node.copy(directory, DELETE_CHECKPOINTS_SQL)
-        run_comity("observe", "start", "plain/b", "--home", node_without_checkpoints.home.path)
+        run_comity("audit-mode", "start", "plain/b", "--home", node_without_checkpoints.home.path)
         node_without_checkpoints.run()
         node_without_checkpoints.add_cosignature(int(time.time()) + 20)
         outside = node_without_checkpoints.audit(*period)[0]

@@ -28,7 +28,6 @@ READ_METHODS = [
     for name, method in vars(NodeClient).items()
     if set(re.findall(r"\w+", str(getattr(method, "__annotations__", {}).get("return"))))
     & (_TYPES.keys() - {"Any"})
-    and name == method.__name__  # Skip the aliases for earlier names.
     and name
     not in (
         "submit_record",

@@ -116,7 +116,6 @@ RealmsOption = Annotated[
         "ENV",
         "Environment in which the credential is valid: production or preview/NAME. Can be repeated.",
         "--environment",
-        "--realm",
     ),
 ]
 WaitOption = Annotated[
@@ -153,7 +152,6 @@ RowsOption = Annotated[
         10_000,
         "Maximum number of rows per query result through `comity mcp`.",
         "--max-rows",
-        "--rows-per-answer",
     ),
 ]
 PreviousOption = Annotated[

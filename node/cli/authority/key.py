@@ -158,7 +158,6 @@ def renew_keys(
             " signed it has been removed. Can be repeated. Pass `all` to re-sign every such record, but"
             " only if no one else had access to the removed key.",
             "--re-sign",
-            "--again",
         ),
     ] = None,
     days: NodeDaysOption = 365,

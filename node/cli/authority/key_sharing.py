@@ -88,7 +88,7 @@ def share(
     )
 
 
-@register_command(app, "import", "comity key import study.key", former_name="take")
+@register_command(app, "import", "comity key import study.key")
 def import_key(
     at: CommonOptions,
     file: Annotated[

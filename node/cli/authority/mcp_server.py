@@ -30,7 +30,6 @@ from comity.node.cli.terminal.errors import describe_error
 from comity.node.client.agent_client import AgentClient, CancellationToken
 from comity.node.client.agent_schemas import JOB, TOOLS, AgentCredential, ToolCallRequest, ToolResponse
 from comity.node.client.problems import RequestRefusedError
-from comity.node.client.published_names import publish_references, publish_schemas
 from comity.node.messages.escaping import format_safe_json, is_visible
 from comity.node.signing.approvals_and_tickets import TicketOptions, sign_launch_ticket
 from comity.protocol.errors import ComityError
@@ -149,8 +148,8 @@ def _escape_match(match: re.Match[str]) -> str:
 def _build_json_schema(kind: type) -> dict[str, Any]:
     """Return the JSON schema for a type, with the type's own fields at the top level, as MCP requires."""
     parts = msgspec.json.schema(kind)["$defs"]
-    top: dict[str, Any] = publish_references(parts.pop(kind.__name__))
-    return {**top, "$defs": publish_schemas(parts)} if parts else top
+    top: dict[str, Any] = parts.pop(kind.__name__)
+    return {**top, "$defs": parts} if parts else top
 
 
 def _build_tool_definition(name: str) -> types.Tool:

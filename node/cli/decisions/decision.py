@@ -96,7 +96,6 @@ def show_decision(
             " approvals, the request's confidence score (weight), rules, inputs, and any records that"
             " count against the request, such as revocations. With this option, you can also pass the ID of"
             " an undecided intent or a single vote.",
-            former_name="--working",
         ),
     ] = False,
 ) -> None:

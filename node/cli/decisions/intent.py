@@ -83,7 +83,6 @@ IsolatesOption = Annotated[
     bool | None,
     typer.Option(
         "--isolated/--not-isolated",
-        "--apart/--not-apart",
         help=(
             "Whether to assume that the output store can write a result to an isolated location that"
             " readers don't see. Defaults to --isolated."

@@ -351,7 +351,6 @@ def leave(
             "--immediately",
             "Stop participating immediately, without a new configuration version. The node must belong to"
             " at least one other coalition.",
-            former_name="--at-once",
         ),
     ] = False,
 ) -> None:
@@ -429,7 +428,6 @@ def _draft_member_removal(at: SigningOptions, member: str, out: Path, *, force: 
     "comity coalition create-successor OLD_DIR/coalition.toml --card north/card.toml --card south/card.toml"
     " --home north",
     "comity coalition sign coalition.toml --home OTHER_DIR",
-    former_name="succeed",
 )
 def succeed(
     at: SigningOptions,

@@ -19,7 +19,6 @@ def page(
         declare_flag(
             "--read-only",
             "Grant read-only access, so that the browser cannot submit signed records.",
-            former_name="--look-only",
         ),
     ] = False,
 ) -> None:

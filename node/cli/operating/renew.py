@@ -33,7 +33,6 @@ def renew(
         declare_flag(
             "--let-expire",
             "Silence expiration warnings for the specified items instead of renewing them.",
-            former_name="--let-end",
         ),
     ] = False,
     key: Annotated[

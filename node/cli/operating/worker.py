@@ -96,7 +96,6 @@ def issue(
             "ENV",
             "Environment that the worker runs in: production or preview/NAME.",
             "--environment",
-            "--realm",
         ),
     ] = "production",
     days: Annotated[int, declare_number_option(1, 3_650, "Number of days until the token expires.")] = 90,

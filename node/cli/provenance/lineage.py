@@ -476,7 +476,7 @@ def _describe_skipped_version(version: dict[str, str]) -> str:
     return f"{quote_if_needed(version['name'])} ({shorten_id(version['actuation'])}) was skipped: {version['why']}"
 
 
-@register_command(app, "link", "comity lineage link OLD_DIR --home NEW_DIR", former_name="carry")
+@register_command(app, "link", "comity lineage link OLD_DIR --home NEW_DIR")
 def link(
     at: SigningOptions,
     old: Annotated[

@@ -63,7 +63,6 @@ def uses(
             "--downstream",
             "Instead of uses, list the assets derived directly or indirectly from this asset, and show"
             " which are out of date.",
-            former_name="--made",
         ),
     ] = False,
 ) -> None:

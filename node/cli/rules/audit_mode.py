@@ -401,16 +401,11 @@ def _split_advice(entry: AuditModeEntry) -> list[str]:
 
 def _merge_commands(commands: Sequence[str]) -> list[str]:
     """Deduplicate suggested commands, and combine them into one if they are all `comity audit-mode end`."""
-    # The API and `--json` return the command's former name, because programs may compare against it.
-    renamed = [
-        command.replace("comity observe end ", _END_COMMAND_PREFIX, 1) for command in dict.fromkeys(commands)
-    ]
-    names = [
-        command.removeprefix(_END_COMMAND_PREFIX)
-        for command in renamed
-        if command.startswith(_END_COMMAND_PREFIX)
-    ]
-    return [_END_COMMAND_PREFIX + " ".join(names)] if names and len(names) == len(renamed) else renamed
+    distinct = list(dict.fromkeys(commands))
+    if distinct and all(command.startswith(_END_COMMAND_PREFIX) for command in distinct):
+        names = [command.removeprefix(_END_COMMAND_PREFIX) for command in distinct]
+        return [_END_COMMAND_PREFIX + " ".join(names)]
+    return distinct
 
 
 def _list_run_counts(reason_entries: Sequence[AuditModeEntry]) -> list[int]:

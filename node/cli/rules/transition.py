@@ -54,7 +54,6 @@ MinTierOption = Annotated[
         3,
         "With --type trust: the lowest trust tier at which the data may be processed.",
         "--min-tier",
-        "--tier-to",
     ),
 ]
 ColumnClassesOption = Annotated[

@@ -207,7 +207,6 @@ def _format_share(state: ShareState) -> Iterator[str]:
         yield f"  {recipient.member} {_format_last_fetch(recipient)}."
         yield f"    {_format_grant(recipient)}"
         yield from (f"    Missing: {_add_coalition_option(message, state)}" for message in recipient.missing)
-        yield from (f"    Warning: {warning}" for warning in recipient.warnings)
 
 
 def _format_file_checks(state: ShareState) -> Iterator[str]:

@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Annotated, Any, Final, ParamSpec, cast, get_args
 
 import typer
-from typer.core import TyperCommand, TyperGroup
+from typer.core import TyperGroup
 
 from comity.node.cli.terminal import invocation
 from comity.node.cli.terminal.command_list import COMMON_COMMANDS, GROUPS, suggest_commands
@@ -27,9 +27,7 @@ NODE_EXTRA_PACKAGES: Final = frozenset(
     {"hypercorn", "libp2p", "multiaddr", "prometheus_client", "starlette", "structlog", "trio"}
 )
 """The packages that are installed only with the `node` extra."""
-_DIRECTORY_COMMANDS: Final = frozenset(
-    {"audit-mode", "config check", "node doctor", "node start", "observe", "worker"}
-)
+_DIRECTORY_COMMANDS: Final = frozenset({"audit-mode", "config check", "node doctor", "node start", "worker"})
 """The commands and groups that open the node directory's files without first checking that it exists."""
 
 
@@ -51,7 +49,6 @@ def register_command(
     *examples: str,
     statuses: str = EXIT_STATUS_HELP,
     per_coalition: bool = False,
-    former_name: str = "",
     option_help: Mapping[str, str] | None = None,
     forwards_arguments: bool = False,
 ) -> Callable[[Callable[P, None]], Callable[P, None]]:
@@ -64,7 +61,6 @@ def register_command(
         statuses: the help text that explains the command's exit statuses.
         per_coalition: whether to run the command once per coalition if the node has several and the user didn't choose
             one. This is never done with `--json`.
-        former_name: an earlier name of the command. It still works, but is not listed in help.
         option_help: command-specific help text for the options that commands share, by field name, such as `coalition`.
         forwards_arguments: whether unknown options, and everything after the first argument, are for another program.
     """
@@ -78,27 +74,10 @@ def register_command(
         settings = (
             {"ignore_unknown_options": True, "allow_interspersed_args": False} if forwards_arguments else None
         )
-        group.command(name, cls=_CommandWithAliases, epilog=epilog, context_settings=settings)(run)
-        if former_name:
-            group.command(former_name, cls=_CommandWithAliases, epilog=epilog, hidden=True)(run)
+        group.command(name, epilog=epilog, context_settings=settings)(run)
         return run
 
     return decorate
-
-
-class _CommandWithAliases(TyperCommand):
-    """A command whose help shows only the first name of each option. Any other names are from earlier releases."""
-
-    def format_help(self, ctx: Any, formatter: Any) -> None:
-        names = [(parameter, parameter.opts, parameter.secondary_opts) for parameter in self.params]
-        for parameter, positive, negative in names:
-            parameter.opts, parameter.secondary_opts = positive[:1], negative[:1]
-        try:
-            super().format_help(ctx, formatter)
-        finally:
-            for parameter, positive, negative in names:
-                parameter.opts = positive
-                parameter.secondary_opts = negative
 
 
 def stub_unused_commands(group: typer.Typer, argv: Sequence[str]) -> None:

@@ -33,9 +33,9 @@ def declare_number_option(
     return typer.Option(*names, min=minimum, max=maximum, metavar=metavar, help=text)
 
 
-def declare_flag(name: str, text: str, *, former_name: str = "") -> Any:
-    """Declare a CLI option without a value. `former_name` is an alias that works but is not shown in help."""
-    return typer.Option(name, *filter(None, [former_name]), help=text)
+def declare_flag(name: str, text: str) -> Any:
+    """Declare a CLI option without a value."""
+    return typer.Option(name, help=text)
 
 
 def declare_argument(metavar: str, text: str) -> Any:

@@ -24,8 +24,8 @@ This page contains the help for every command, grouped as in `comity --help-all`
 [common options](#common-options), [exit statuses](#exit-status), and [environment variables](#environment-variables)
 are described at the end.
 
-Wherever a command accepts an ID, you can pass a prefix of at least six characters. Commands and options that have been
-renamed still accept their former names, which are listed in the changelog."""
+Wherever a command accepts an ID, you can pass a prefix of at least six characters. If a script uses a name that isn't
+listed here, see [Renamed commands and options](../upgrade.md#renamed-commands-and-options)."""
 _OUTPUT: Final = """\
 With `--json`, a command that fails prints `{"error": {"code", "message", "hint"}}` on a single line. The `code` is
 stable, so scripts can rely on it. The `message` and `hint` are human-readable and are also written to standard error.

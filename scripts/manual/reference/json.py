@@ -45,7 +45,6 @@ _TYPES: Final[Mapping[str, type]] = {
     "inspect": InspectionReport,
     "exec": ExecReport,
     "audit-mode report": AuditModeReport,
-    "observe report": AuditModeReport,
     "evidence check": EvidenceCheck,
 }
 """The type that each command prints or, if it prints a list, the type of the list's entries."""

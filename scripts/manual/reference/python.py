@@ -152,11 +152,8 @@ def _render_class(title: str, kind: Any) -> Iterator[str]:
 
 
 def _list_public_members(kind: type, names: Sequence[str] = ()) -> list[tuple[str, Any]]:
-    """Return the members called `names`, or by default every public member that isn't an alias of an earlier one."""
-    first_names: dict[int, str] = {}
-    for name, member in vars(kind).items():
-        first_names.setdefault(id(member), name)
-    return [(name, getattr(kind, name)) for name in names or first_names.values() if not name.startswith("_")]
+    """Return the members called `names`, or by default every public member."""
+    return [(name, getattr(kind, name)) for name in names or vars(kind) if not name.startswith("_")]
 
 
 def _render_client() -> Iterator[str]:

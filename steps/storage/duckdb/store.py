@@ -75,9 +75,3 @@ class DuckDB(Store):
         from comity.steps.tables.batches import collect_table
 
         return collect_table(self.primary_storage.import_written_table(written).table)
-
-    # Aliases for the names in earlier releases.
-    in_place = primary_storage
-    of_partner = get_partner_asset
-    parsed = parse_version
-    table_written = read_written_table

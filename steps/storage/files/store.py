@@ -330,13 +330,3 @@ class Files(Store):
 
     def _parse_locations(self, value: Locations) -> SharedLocations:
         return parse_shared_locations(value, self.exchange_options, resolve_folder=self._shared_folder)
-
-    # Aliases for the names in earlier releases.
-    copies = get_partner_copies
-    copy_if_due = retry_pending_copies
-    described = resolve_written_tables
-    form = file_format
-    in_place = primary_storage
-    of_partner = get_partner_asset
-    parsed = parse_version
-    table_written = read_written_table

@@ -403,7 +403,7 @@ def test_any_member_can_publish_source_epoch_that_carrier_hides(ballots):
     chosen = sign_ballot_commits(region, later, REGION[:3] * ballots)
 
     def create_recognized_epoch(epoch, *chosen):
-        body = RecognizedEpoch(NO_SALT, epoch.encoded(), tuple(record.to_bytes() for record in chosen))
+        body = RecognizedEpoch(NO_SALT, epoch.to_bytes(), tuple(record.to_bytes() for record in chosen))
         return upper[BOARD].node.create_record("recognised_epoch", body, START, subject=(region.genesis.id,))
 
     upper.distribute_records(
@@ -560,8 +560,8 @@ def test_voucher_does_not_reveal_other_destinations_or_source_version(scenario):
     scenario.border.consent_to_transfer(SOUTH, to=MemoryCoalition((WEST,)))
     (voucher,) = scenario.border.run_carrier_round(scenario.candidate)
     assert decode_body(voucher).statement.onward == ()
-    assert scenario.version.id not in voucher.encoded()
-    assert b"released" not in voucher.encoded()
+    assert scenario.version.id not in voucher.to_bytes()
+    assert b"released" not in voucher.to_bytes()
 
 
 def test_many_small_vouchers_are_merged(scenario):

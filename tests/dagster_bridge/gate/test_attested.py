@@ -232,7 +232,7 @@ def test_confidential_machine_output_gets_tier_3_and_verifies_offline(
     monkeypatch.delenv("COMITY_ATTESTER")
     lower = submit_and_wait(north, "lower", "hard", context=context)
     assert [need.code for need in lower.needs] == ["transition"]
-    north.comity("transition", "publish", "--type", "trust", "--tier-to", 1, "--asset", "lower")
+    north.comity("transition", "publish", "--type", "trust", "--min-tier", 1, "--asset", "lower")
     assert north.bridge.get_step(lower.intent, 10).outcome == "execute"
     publish_reference_values(institute, north, "withdraw", values)
     assert submit_and_wait(north, "measured", context=context).outcome == "defer"
@@ -480,7 +480,7 @@ def test_resubmitting_without_failed_device_proceeds_immediately(
     assert ("waiting up to 30 seconds for the device" in output, "did not vote" in output) == (True, False)
     response = north.step("measured", wait_s=5.0)
     assert response.outcome == "execute"
-    assert values[:16] in north.run_for_output("decision", "show", response.intent, "--working")
+    assert values[:16] in north.run_for_output("decision", "show", response.intent, "--trace")
     submit_and_wait(north, "hard", context=replace(CONTEXT, image=DIGEST))
     output = north.run_for_output("why", "hard")
     assert ("require attestation hardware. Set COMITY_ATTESTER" in output, "--from-intent" in output) == (

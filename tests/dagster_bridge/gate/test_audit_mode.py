@@ -91,8 +91,8 @@ async def test_project_runs_unchanged_until_audit_mode_ends_for_each_asset(
             result = await trio.to_thread.run_sync(call)
             return result.output + result.errors
 
-        assert "No policy covers clinic-north.example/relesed" in await run_command("observe end relesed")
-        await run_command("observe start '*/**'")
+        assert "No policy covers clinic-north.example/relesed" in await run_command("audit-mode end relesed")
+        await run_command("audit-mode start '*/**'")
         parts = build_project()
         govern(dg.Definitions(assets=parts), home=home, purpose="survival_study")
         assert normalize_event_log(await materialize_in_thread(parts)) == normalize_event_log(
@@ -109,7 +109,7 @@ async def test_project_runs_unchanged_until_audit_mode_ends_for_each_asset(
         assert {entry["runs"] for entry in report} == {1}
 
         # One function that makes an enforced asset is enforced as a whole. Observed steps read what is enforced.
-        await run_command("observe end patients plain/a")
+        await run_command("audit-mode end patients plain/a")
         assert get_outcomes(await materialize_in_thread(parts, resources=resources)) == {
             "patients": "execute",
             "released": "",
@@ -119,8 +119,8 @@ async def test_project_runs_unchanged_until_audit_mode_ends_for_each_asset(
             "pooled": "",
         }
         # The record of an enforced version does not vouch for data that an observed step has put in its place.
-        await run_command("observe start patients")
-        await run_command("observe end released")
+        await run_command("audit-mode start patients")
+        await run_command("audit-mode end released")
         second_result = await materialize_in_thread(
             parts, resources=resources, selection=["patients", "released"]
         )

@@ -126,10 +126,10 @@ async def test_audit_mode_report_lists_uncovered_assets_and_unclassified_columns
     async with run_solo_node(temp_dir, policy=policy) as node:
         home = node.home.path
         parts = build_project({})[:3]
-        await run_command(home, "observe start '*/**'")
+        await run_command(home, "audit-mode start '*/**'")
         govern(dg.Definitions(assets=parts), home=home, purpose="care")
         assert (await materialize_in_thread(parts)).success
-        output = await run_command(home, "observe report")
+        output = await run_command(home, "audit-mode report")
         assert (
             f"{NORTH}/cleaned: no policy pattern matches this asset, so column classes inherited from {NORTH}/patients"
             in output
@@ -141,10 +141,10 @@ async def test_classes_propagate_in_audit_mode(temp_dir: Path) -> None:
     async with run_solo_node(temp_dir, policy=POLICY) as node:
         home = node.home.path
         parts = build_project({})[:4]
-        await run_command(home, "observe start '*/**'")
+        await run_command(home, "audit-mode start '*/**'")
         govern(dg.Definitions(assets=parts), home=home, purpose="care")
         assert (await materialize_in_thread(parts)).success
-        output = await run_command(home, "observe report")
+        output = await run_command(home, "audit-mode report")
         assert f"{FROM_PATIENTS} [stays] (columns who)" in output
         assert f"{NORTH}/renamed: these columns are unclassified: email (looks like" in output
 

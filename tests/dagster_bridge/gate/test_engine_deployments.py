@@ -119,7 +119,7 @@ def test_partner_verifies_table_and_invalidated_input_blocks_export(warehouse):
 
 def test_audit_mode_withholds_nothing(warehouse):
     with run_warehouse_clinic() as node:
-        node.comity("observe", "start", "*/**")
+        node.comity("audit-mode", "start", "*/**")
         assert materialize_governed(node, build_assets(warehouse)).success
     assert "email" in warehouse.columns("export")
 

@@ -223,7 +223,7 @@ async def test_owners_with_shared_key_produce_matching_pseudonyms(temp_dir: Path
             in mistyped_result.errors
         )
         assert key_file.stat().st_mode & 0o077 == 0
-        run_comity("key", "take", key_file, "--home", south.path)
+        run_comity("key", "import", key_file, "--home", south.path)
         key = load_shared_key(north, "survival_study")
         for home in (north, south):
             assert materialize_value(
@@ -239,11 +239,12 @@ async def test_owners_with_shared_key_produce_matching_pseudonyms(temp_dir: Path
         )
         assert (
             "a different key"
-            in run_comity("key", "take", temp_dir / "new.key", "--home", south.path, status=2).errors
+            in run_comity("key", "import", temp_dir / "new.key", "--home", south.path, status=2).errors
         )
         key_file.write_text(key_file.read_text().replace(key.hex(), key[::-1].hex()))
         assert (
-            "has been modified" in run_comity("key", "take", key_file, "--home", south.path, status=2).errors
+            "has been modified"
+            in run_comity("key", "import", key_file, "--home", south.path, status=2).errors
         )
         write_backup(south, temp_dir / "backup")
         (temp_dir / "restored").mkdir()

@@ -224,9 +224,9 @@ async def test_version_is_retained_and_released_only_after_approval(temp_dir: Pa
         assert (await north.copied(), north.kept(), await south.reads(6)) == (6, [6], 6)
         await north.materialize()
         await approve("--yes")
-        await north.run("observe", "start", "plain/withdrawn")
+        await north.run("audit-mode", "start", "plain/withdrawn")
         assert await north.copied() == 6
-        await north.run("observe", "end", "plain/withdrawn")
+        await north.run("audit-mode", "end", "plain/withdrawn")
         assert "the list plain/withdrawn may have changed without a record" in await north.run(
             "release", "list"
         )

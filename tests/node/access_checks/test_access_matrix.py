@@ -180,9 +180,9 @@ def check_no_coalition_skipped(clinic):
 
 
 def check_applied_filter_lists_current(clinic):
-    clinic.north.comity("observe", "start", "people")
+    clinic.north.comity("audit-mode", "start", "people")
     yield
-    clinic.north.comity("observe", "end", "people")
+    clinic.north.comity("audit-mode", "end", "people")
     clinic.write_withdrawal_list()
 
 
@@ -259,7 +259,7 @@ def check_cross_coalition_consent(clinic):
 
 
 def check_receiver_is_member(clinic):
-    clinic.north.comity("coalition", "leave", "--at-once", "--coalition", "alliance")
+    clinic.north.comity("coalition", "leave", "--immediately", "--coalition", "alliance")
     yield
     for home in NodeDirectory(clinic.north.home).list_coalitions():
         home.left_marker.unlink(missing_ok=True)

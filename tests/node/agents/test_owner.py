@@ -135,22 +135,20 @@ def test_suspension_applies_in_all_coalitions_and_stops_running_calls(clinic: Cl
 
 def test_narrowing_can_only_remove_permissions(clinic: Clinic) -> None:
     reads = ("--read", "patients", "--read", "notes")
-    agent = clinic.agent(*reads, "--asset", "drafts/**", "--rows-per-answer", 4, coalitions=("own",))
-    agent.issue_credential(
-        "--read", "clinic.example/**", "--rows-per-answer", 4, delegator=clinic.leads["study"]
-    )
+    agent = clinic.agent(*reads, "--asset", "drafts/**", "--max-rows", 4, coalitions=("own",))
+    agent.issue_credential("--read", "clinic.example/**", "--max-rows", 4, delegator=clinic.leads["study"])
     narrow_arguments = ("agent", "narrow", agent.name, *clinic.key)
     for wider_options in (
         ("--read", "institute.example/pooled"),
         ("--asset", "patients"),
-        ("--rows-per-answer", 5),
+        ("--max-rows", 5),
     ):
         assert "exceed the current permissions" in clinic.member.run_for_output(
             *narrow_arguments, *wider_options, status=2
         )
     assert "Specify at least one restriction" in clinic.member.run_for_output(*narrow_arguments, status=2)
     output = clinic.member.run_for_output(
-        *narrow_arguments, "--read", "patients", "--read", "*/released", "--read-only", "--rows-per-answer", 2
+        *narrow_arguments, "--read", "patients", "--read", "*/released", "--read-only", "--max-rows", 2
     )
     # Partners do not learn the name of an internal asset.
     assert "New permissions in own: can read patients; can materialize nothing" in output

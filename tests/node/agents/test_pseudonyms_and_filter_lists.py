@@ -333,7 +333,7 @@ def test_shared_key_is_scoped_to_one_coalition() -> None:
         home = NodeDirectory(clinic.home)
         assert "--coalition" in clinic.run_for_output("key", "share", "study", "--out", key_file, status=2)
         clinic.comity("key", "share", "study", "--out", key_file, "--coalition", "a")
-        north.comity("key", "take", key_file, "--coalition", "a")
+        north.comity("key", "import", key_file, "--coalition", "a")
         ids = materialize(clinic, "a/t", PATIENTS)["id"]
         assert ids == materialize(north, "a/t", PATIENTS)["id"]
         assert ids[0] == compute_pseudonym(load_shared_key(home, "study"), 11)

@@ -450,9 +450,9 @@ async def test_openapi_document_describes_all_routes_and_schemas(solo_node: InPr
     }
     assert documented_tags == tags == {"agent", "bridge", "reader", "operator"}
     schemas = document["components"]["schemas"]
-    assert "base64" in schemas["StepForm"]["properties"]["ticket"]["description"]
-    assert {"StepForm", "StepAnswer", "ReadForm", "ActuationForm", "ExplainAnswer", "Problem"} <= set(schemas)
-    assert set(schemas["StepForm"]["properties"]) == {f.name for f in dataclasses.fields(StepRequest)}
+    assert "base64" in schemas["StepRequest"]["properties"]["ticket"]["description"]
+    assert {"StepRequest", "StepResponse", "ReadRequest", "ErrorResponse"} <= set(schemas)
+    assert set(schemas["StepRequest"]["properties"]) == {f.name for f in dataclasses.fields(StepRequest)}
 
 
 @pytest.mark.slow

@@ -261,7 +261,7 @@ def test_pruning_excuses_pruned_records_but_not_missing_control_records(
     clinic: StoppedClinic, temp_dir: Path, monkeypatch
 ) -> None:
     full_copy = clinic.copy(temp_dir)
-    run_comity("observe", "start", "plain/a", "--home", full_copy.home.path)
+    run_comity("audit-mode", "start", "plain/a", "--home", full_copy.home.path)
     mode = (
         f"row IN (SELECT row FROM subjects WHERE subject = x'{compute_control_subject('audit_mode').hex()}')"
     )
@@ -308,7 +308,7 @@ def test_signed_restore_explains_lost_records_but_breaks_continuity(
     copy = clinic.copy(temp_dir)
     key = clinic.home.path / "keys/organization.pem"
     run_comity("node", "backup", temp_dir / "backup", "--home", copy.home.path)
-    run_comity("observe", "start", "plain/a", "--home", copy.home.path)
+    run_comity("audit-mode", "start", "plain/a", "--home", copy.home.path)
     earlier, _ = copy.audit()
     shutil.rmtree(copy.home.path)
     run_comity("node", "restore", temp_dir / "backup", copy.home.path, "--organization-key", key)

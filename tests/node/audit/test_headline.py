@@ -92,7 +92,7 @@ def test_single_member_report_has_no_warning_and_trusts_only_specified_witness()
             assert ("unconfirmed key" in page, 'class="verdict open"' in page) == (is_cosigned, False)
             solo_clinic.add_cosignature(int(time.time()) + 25)
         assert list_unmet_requirements(folder, "--witness", EXTERNAL_WITNESS) == []
-        north.comity("observe", "start", "secret_patients_2")
+        north.comity("audit-mode", "start", "secret_patients_2")
         assert list_unmet_requirements(solo_clinic.audit()[0]) == ["enforced", "witnessed"]
 
 
@@ -176,7 +176,7 @@ def test_audit_mode_is_recorded_daily_while_active(clinic, temp_dir, monkeypatch
     home = clinic.copy(temp_dir).home
     counts = []
     for day, word in ((1, "start"), (2, "end")):
-        run_comity("observe", word, "plain/a", "--home", home.path)
+        run_comity("audit-mode", word, "plain/a", "--home", home.path)
         with open_stopped_node(home) as cores, monkeypatch.context() as patch:
             core = cores[home]
             sync_audit_mode(core)

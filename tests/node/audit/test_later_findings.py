@@ -231,7 +231,7 @@ async def test_approval_under_dropped_organization_key_is_shown_as_invalid(temp_
             await run_cli(node, "coalition", "join", temp_dir / f"{epoch}.toml")
             await node.wait_for_status(lambda status, epoch=epoch: status["epoch"] == epoch)
         await run_cli(node, "approve", intent, "--key", key, "--credential", credential, "--yes", status=None)
-        await run_cli(node, "key", "renew", "--organization-key", spare_key, "--again", "all")
+        await run_cli(node, "key", "renew", "--organization-key", spare_key, "--re-sign", "all")
         (answered_row,) = (row for row in await run_audit(node, temp_dir / "report") if row["answer"])
         assert "is invalid as of epoch 2" in answered_row["text"]
         delegate_options = (

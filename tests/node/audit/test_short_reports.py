@@ -70,7 +70,7 @@ def test_short_report_matches_full_report_with_fewer_ids(days):
 @pytest.mark.slow
 def test_short_reports_chain_across_filters_key_renewal_and_audit_mode(days, temp_dir):
     copy = days.clinic.copy(temp_dir)
-    run_comity("observe", "start", "plain/a", "--home", copy.home.path)
+    run_comity("audit-mode", "start", "plain/a", "--home", copy.home.path)
     run_comity("key", "renew", "--home", copy.home.path)
     copy.run()
     earlier = days.short

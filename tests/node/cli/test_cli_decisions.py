@@ -172,14 +172,14 @@ async def test_explain_assumes_versioned_store_by_default(temp_dir: Path) -> Non
         assert (
             "retains versions and can isolate results (change with --irreversible or --not-isolated)" in text
         )
-        refused = await run_cli(node, *arguments, "--not-apart", status=1)
+        refused = await run_cli(node, *arguments, "--not-isolated", status=1)
         assert "does not support any execution mode" in refused.errors
         file = temp_dir / "step.json"
         output = OutputSpec("plain/a", isolates=False)
         file.write_bytes(msgspec.json.encode(build_step_request("plain/a", purpose="care", outputs=[output])))
         from_file = ("intent", "explain", "--step", file, *credential_options)
         assert "does not support any execution mode" in (await run_cli(node, *from_file, status=1)).errors
-        assert (await run_json(node, *from_file, "--apart"))["way"] == "dry_run"
+        assert (await run_json(node, *from_file, "--isolated"))["way"] == "dry_run"
 
 
 async def test_explain_resolves_input_partitions_like_real_step(solo_node):
@@ -401,7 +401,7 @@ async def test_commands_accept_id_prefixes(temp_dir, solo_node):
     for name in ("permit", "intent", "actuation"):
         result = await run_json(solo_node, "record", "show", first[name][:12])
         assert result["id"] == first[name]
-    for arguments in (("decision", "show"), ("decision", "show", "--working")):
+    for arguments in (("decision", "show"), ("decision", "show", "--trace")):
         failure = await run_cli(solo_node, *arguments, first["actuation"], status=1)
         assert re.search(r"Expected a decision.* is a record of kind actuation", failure.errors)
     unknown = await run_cli(solo_node, "record", "show", "0" * 12, status=2)

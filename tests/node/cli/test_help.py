@@ -30,7 +30,7 @@ def iter_help_texts(name: str, command: Any) -> Iterator[tuple[str, str]]:
 
 def test_every_command_is_in_exactly_one_group() -> None:
     assert sorted(name for group in GROUPS.values() for name in group) == sorted(
-        get_root_command().commands.keys() - {"observe"}
+        get_root_command().commands.keys()
     )
 
 

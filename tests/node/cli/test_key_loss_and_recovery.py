@@ -238,7 +238,7 @@ def test_stolen_organization_key_is_replaced_in_new_epoch(
     assert {row["state"] for row in north.run_command("credential", "list", "--member", NORTH)} == {"void"}
     north.run_command("key", "renew", "--organization-key", old, status=2)
     result = north.run_command(
-        "key", "renew", "--organization-key", directory / "second.pem", "--again", "all"
+        "key", "renew", "--organization-key", directory / "second.pem", "--re-sign", "all"
     )
     assert sorted(entry["kind"] for entry in result["again"]) == ["credential", "owner_policy"]
     restart(north)

@@ -166,7 +166,7 @@ def test_other_items_are_renewed_only_if_specified_and_keep_their_terms(north, c
         == renewed_items["etl-1"]["until"]
     )
     assert set(get_problems(north)) == {f"{NORTH}/result"}
-    assert list(run_renew(north, "--let-end", "result")) == [f"{NORTH}/result"]
+    assert list(run_renew(north, "--let-expire", "result")) == [f"{NORTH}/result"]
     assert get_problems(north) == {}
     assert [row["state"] for row in north.reader().list_transitions()] == ["expired"]
 

@@ -51,7 +51,7 @@ def test_successor_links_previous_coalition_lineage_as_foreign(temp_dir: Path) -
     )
     file = temp_dir / "successor.toml"
     run_comity(
-        *("coalition", "succeed", old / "coalition.toml", "--card", new / "card.toml"),
+        *("coalition", "create-successor", old / "coalition.toml", "--card", new / "card.toml"),
         *("--home", new, "--organization-key", key, "--out", file),
     )
     run_comity("coalition", "join", file, "--home", new)
@@ -62,8 +62,8 @@ def test_successor_links_previous_coalition_lineage_as_foreign(temp_dir: Path) -
     north.start()
     try:
         assert north.wait_until_ready()["ready"] is True
-        assert north.run_command("lineage", "carry", old, "--organization-key", key)["carried"] == 1
-        assert north.run_command("lineage", "carry", old, "--organization-key", key)["carried"] == 0
+        assert north.run_command("lineage", "link", old, "--organization-key", key)["carried"] == 1
+        assert north.run_command("lineage", "link", old, "--organization-key", key)["carried"] == 0
         (version,) = north.run_command("lineage", "show", PLAIN)["actuations"]
         assert (version["actuation"], version["foreign"]) == (
             version_id,

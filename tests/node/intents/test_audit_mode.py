@@ -184,9 +184,9 @@ async def test_report_advises_enforcing_upstream_assets_first(autojump_clock: tr
     autojump_clock.jump(10)
     audit_node.note(build_request("plain/a", run="run-2"))
     assert audit_node.list_observations("command", since=audit_node.core.clock.now()) == [
-        "comity observe end plain/a"
+        "comity audit-mode end plain/a"
     ]
-    assert audit_node.list_observations("command", pattern="plain/c") == ["comity observe end plain/a"]
+    assert audit_node.list_observations("command", pattern="plain/c") == ["comity audit-mode end plain/a"]
     audit_node.observe(AuditModePatterns((ALL_ASSETS_PATTERN, f"!{NORTH}/plain/a")))
     # The run that makes `plain/b` also makes its input, so nobody has to adopt the data of before.
     assert audit_node.list_observations("advice", "command")[0] == (
@@ -382,7 +382,7 @@ async def test_old_observations_expire_and_node_downtime_is_reported(
     [
         (build_request("plain/a"), FOUR_MEMBERS, "", "enforce it"),
         (build_request("plain/a"), FOUR_MEMBERS[:2], "no_quorum", "comity node status"),
-        (build_request("plain/a", purpose="care"), FOUR_MEMBERS, "", "comity observe end plain/a"),
+        (build_request("plain/a", purpose="care"), FOUR_MEMBERS, "", "comity audit-mode end plain/a"),
         (
             build_request("plain/a", purpose="survival_studdy"),
             FOUR_MEMBERS,
@@ -390,7 +390,7 @@ async def test_old_observations_expire_and_node_downtime_is_reported(
             "purpose=... in govern or comity.step",
         ),
         (build_request("pooled"), FOUR_MEMBERS, "approval_missing", "data-protection-officer"),
-        (build_request("guarded"), FOUR_MEMBERS, "", "comity observe end guarded"),
+        (build_request("guarded"), FOUR_MEMBERS, "", "comity audit-mode end guarded"),
         (
             build_request("plain/a", credential="00" * 32),
             FOUR_MEMBERS,

@@ -132,10 +132,10 @@ async def test_held_run_reports_who_declined(temp_dir, north, south):
     )
     await wait_for_record(north, (await run_cli(south, *arguments)).json["declined"])
     (run_status,) = await north.call_api(lambda client: client.get_run_statuses(RunStatusRequest(["run-1"])))
-    (cause,) = run_status.steps["pooled"].declined
+    (cause,) = run_status.steps["pooled"].declined_approvals
     assert run_status.standing == "waits"
     assert cause.message.endswith(f'({OFFICER} at {SOUTH}): "too early"')
-    assert run_status.steps["pooled"].waits_for[0] == cause
+    assert run_status.steps["pooled"].waiting_reasons[0] == cause
 
 
 async def test_approver_can_withdraw_decline_or_approve_later(temp_dir, north, south, deferred_response):
@@ -154,7 +154,7 @@ async def test_approver_can_withdraw_decline_or_approve_later(temp_dir, north, s
     await run_cli(south, *arguments, "--yes")
     decided = await north.call_api(lambda client: client.get_step(deferred_response.intent, 10.0))
     assert decided.outcome == "execute"
-    assert decided.declined == []
+    assert decided.declined_approvals == []
     too_late = await run_cli(south, *arguments, "--decline", "fourth", "--yes", status=2)
     assert "Withdraw the approval with --withdraw" in too_late.errors
 

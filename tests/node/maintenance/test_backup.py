@@ -37,7 +37,7 @@ def home_and_backup() -> Iterator[tuple[NodeDirectory, Path]]:
     with create_short_temp_dir() as directory:
         home = create_coalition(directory, (NORTH, SOUTH))[NORTH]
         Store(home.store).close()
-        run_comity("observe", "start", "released", "--home", home.path)
+        run_comity("audit-mode", "start", "released", "--home", home.path)
         run_comity("node", "backup", directory / "b.backup", "--home", home.path)
         yield home, directory / "b.backup"
 

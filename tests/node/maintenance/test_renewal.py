@@ -119,8 +119,8 @@ def test_records_of_stolen_organization_key_are_reissued_only_on_request(north, 
         genuine_credential.id.hex(),
         thief_credential.id.hex(),
     }
-    run_renew(north, key, "--again", "ffffff", status=2)
-    result = run_renew(north, key, "--again", genuine_credential.id.hex()[:16])
+    run_renew(north, key, "--re-sign", "ffffff", status=2)
+    result = run_renew(north, key, "--re-sign", genuine_credential.id.hex()[:16])
     assert [entry["kind"] for entry in result["again"]] == ["credential"]
     assert [entry["record"] for entry in result["void"]] == [thief_credential.id.hex()]
 
@@ -213,7 +213,7 @@ def test_reissuing_credential_keeps_key_of_certified_node(north, node_dirs) -> N
     assert run_renew(north, key)["new_key"]
     before = read_card(north.card)
     ballot_keys = north.list_ballot_key_paths()
-    result = run_renew(north, key, "--again", old_credential.id.hex())
+    result = run_renew(north, key, "--re-sign", old_credential.id.hex())
     assert (len(result["again"]), result["new_key"]) == (1, False)
     assert (read_card(north.card), north.list_ballot_key_paths()) == (before, ballot_keys)
     assert load_public_key(north.keys / "node.pub.json") == before.node_key
@@ -224,7 +224,7 @@ def test_credential_is_reissued_only_once(north, node_dirs) -> None:
     issue_credential(north, "agent/a1", derive_public_key(b"a"))
     key = replace_organization_key(node_dirs)
     for times in (1, 0):
-        result = run_renew(north, key, "--again", "all")
+        result = run_renew(north, key, "--re-sign", "all")
         assert len(result["again"]) == times
         # A node does this when it starts.
         store_records(north, create_signing_context(north).read_coalition_file().records)
@@ -235,7 +235,7 @@ def test_reissued_node_credential_uses_newest_node_key(north, node_dirs) -> None
     old_credential = issue_credential(north, "node/n1", load_public_key(north.keys / "node.pub.json"))
     key = replace_organization_key(node_dirs)
     run_renew(north, key)
-    run_renew(north, key, "--again", old_credential.id.hex())
+    run_renew(north, key, "--re-sign", old_credential.id.hex())
     (reissued_credential,) = (
         create_signing_context(north).read_coalition_file().get_records_by_kind("credential")
     )

@@ -147,7 +147,7 @@ def used_node() -> Iterator[UsedNode]:
         north.comity(
             "key", "share", "study", "--coalition", "study", "--out", harness.directory / "study.key"
         )
-        north.comity("observe", "start", "watched")
+        north.comity("audit-mode", "start", "watched")
         north.bridge.list_partner_assets()
         withdraw()
         run_source_step("cohort", pd.DataFrame({"name": ["Ada", "Ada", PERSON]}), **own_store_options)

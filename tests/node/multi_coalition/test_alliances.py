@@ -90,7 +90,7 @@ def test_why_lineage_and_report_list_voucher_signers(study_harness, tmp_path):
     north.members[1].comity("audit", "--out", tmp_path / "of-the-region")
     for member, is_informed in zip(north.members, (False, True), strict=True):
         output = member.run_for_output(
-            "uses", "north1.example/secret_released", "--made", "--coalition", "north"
+            "uses", "north1.example/secret_released", "--downstream", "--coalition", "north"
         )
         assert ("transferring data to other coalitions" in output) == is_informed
 

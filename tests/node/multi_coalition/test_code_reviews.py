@@ -136,7 +136,7 @@ def test_reviewed_code_runs_until_it_changes_or_review_is_invalidated(
     second = work.run(north)
     north.record_outputs(second)
     assert f"reviewed by spiffe://{NORTH}/{ann.name}" in north.run_for_output(
-        "decision", "show", second.intent, "--working"
+        "decision", "show", second.intent, "--trace"
     )
     (details,) = north.comity("code", "show", second.intent)
     assert (len(details["authors"]), details["by_agent"], "wording.py" in details["files"]) == (2, True, True)

@@ -34,7 +34,7 @@ pytestmark = pytest.mark.slow_file
 LISTS = (
     *("waiting", "withheld", "node status", "node doctor", "config check", "intent list", "decision list"),
     *("credential list", "credential revocations", "coalition list", "transition list"),
-    *("release list", "worker list", "observe report", "why released", "why released.sex"),
+    *("release list", "worker list", "audit-mode report", "why released", "why released.sex"),
     *("uses secret_patients", "lineage show secret_patients", "verification list secret_patients"),
     *("intent explain --asset released --input secret_patients", "coalition proposals"),
 )  # fmt: skip
@@ -87,12 +87,12 @@ def test_rules_stop_applying_after_leaving_coalition_until_rejoining(
 ) -> None:
     monkeypatch.setattr("comity.node.periodic_tasks.POLL_INTERVAL_S", 0.3)
     north, institute = create_clinic_and_institute(study_harness, "", build_asset_rule("released", REFUSED))
-    north.comity("coalition", "leave", "--at-once", "--coalition", "study")
+    north.comity("coalition", "leave", "--immediately", "--coalition", "study")
     wait_until_truthy(lambda: north.step("released").outcome == "execute")
     wait_until_truthy(lambda: institute.reader().get_status()["reachable"] == 1)
     # The only coalition that is left needs no name.
     assert north.comity("node", "status")["quorum"] == 1
-    assert "only coalition" in north.run_for_output("coalition", "leave", "--at-once", status=2)
+    assert "only coalition" in north.run_for_output("coalition", "leave", "--immediately", status=2)
     rows = north.comity("coalition", "list")
     assert [(row["name"], row["part"]) for row in rows] == [("home", "member"), ("study", "left")]
     north.comity("coalition", "join", rows[1]["file"])
@@ -265,7 +265,7 @@ def test_versions_carry_over_to_successor_coalition_on_same_node(study_harness: 
     institute.stop()
     file = study_harness.directory / "successor.toml"
     old = north.home / "coalition.toml"
-    north.comity("coalition", "succeed", old, "--card", north.home / "card.toml", "--out", file)
+    north.comity("coalition", "create-successor", old, "--card", north.home / "card.toml", "--out", file)
     study_harness.join(file, [north])
     assert sorted(row["part"] for row in north.comity("coalition", "list")) == ["member", "succeeded"]
     north.materialize("released", "secret_patients")
@@ -275,9 +275,9 @@ def test_versions_carry_over_to_successor_coalition_on_same_node(study_harness: 
 
 def test_audit_mode_applies_to_every_coalition(study_harness: StudyHarness) -> None:
     north, _ = create_clinic_and_institute(study_harness, "", build_asset_rule("released", REFUSED))
-    north.comity("observe", "start", "*/**")
+    north.comity("audit-mode", "start", "*/**")
     assert north.step("released").outcome == "ungoverned"
-    north.comity("observe", "end", "*/**")
+    north.comity("audit-mode", "end", "*/**")
     assert north.step("released").outcome == "refuse"
 
 
@@ -305,7 +305,7 @@ def test_new_organization_key_is_usable_once_every_coalition_lists_it(study_harn
         if not others:
             output = north.run_for_output("key", "renew", "--organization-key", key, status=2)
             assert "The latest epoch of study doesn't list this key" in output
-    north.comity("key", "renew", "--organization-key", key, "--again", "all")
+    north.comity("key", "renew", "--organization-key", key, "--re-sign", "all")
     study_harness.restart(north)
     for name in ("home", "study"):
         study_harness.wait_until_connected(north, name)
@@ -338,7 +338,7 @@ def test_downstream_assets_of_internal_asset_include_partner_assets(study_harnes
     institute.materialize("pooled", f"{NORTH}/released")
     # The clinic holds the partner's record once it has read it.
     north.materialize("secret_report", "institute.example/pooled")
-    derived_assets = north.comity("uses", "secret_patients", "--made")["made"]
+    derived_assets = north.comity("uses", "secret_patients", "--downstream")["made"]
     assert [(row["asset"].partition("/")[2], row["versions"]) for row in derived_assets] == [
         ("released", 1),
         ("pooled", 1),

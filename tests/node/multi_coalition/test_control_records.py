@@ -70,7 +70,7 @@ def test_audit_mode_is_recorded_in_each_coalition_before_step_runs(study_harness
     secret = f"{NORTH}/secret_patients"
     released_asset = f"{NORTH}/released"
     for _ in range(2):
-        north.comity("observe", "start", "secret_patients")
+        north.comity("audit-mode", "start", "secret_patients")
     assert (read_audit_modes(home), read_audit_modes(study)) == (
         [AuditModeScope((secret,))],
         [AuditModeScope((), 1)],
@@ -79,7 +79,7 @@ def test_audit_mode_is_recorded_in_each_coalition_before_step_runs(study_harness
     home.audit_mode_file.write_text(json.dumps([released_asset]))
     assert north.step("released").outcome == "ungoverned"
     assert read_audit_modes(home)[-1] == read_audit_modes(study)[-1] == AuditModeScope((released_asset,))
-    north.comity("observe", "start", "secret_patients")
+    north.comity("audit-mode", "start", "secret_patients")
     study_harness.change_policy(
         "study",
         [north, institute],
@@ -87,9 +87,9 @@ def test_audit_mode_is_recorded_in_each_coalition_before_step_runs(study_harness
         build_asset_rule("released", REFUSED),
     )
     wait_until_truthy(lambda: read_audit_modes(study)[-1] == AuditModeScope((released_asset, secret)))
-    north.comity("observe", "end", "released")
+    north.comity("audit-mode", "end", "released")
     assert f"are now enforced: {released_asset}" in north.run_for_output(
-        "observe", "report", "--coalition", "study"
+        "audit-mode", "report", "--coalition", "study"
     )
     assert north.step("released").outcome == "refuse"
     assert read_control_parameters(NodeDirectory(institute.home), "audit_mode") == []
@@ -99,13 +99,13 @@ def test_audit_mode_is_recorded_in_each_coalition_before_step_runs(study_harness
     study.store.write_bytes(b"damaged" * 1_000)
     study_harness.start(north)
     count = len(read_audit_modes(home))
-    assert "Audit mode was not enabled" in north.run_for_output("observe", "start", "other", status=2)
+    assert "Audit mode was not enabled" in north.run_for_output("audit-mode", "start", "other", status=2)
     home.audit_mode_file.write_text(json.dumps(["*/**"]))
     assert north.bridge.get_governed_assets().observed == [secret]
     assert north.step("secret_patients").outcome == "ungoverned"
     with pytest.raises(NodeError, match="is unavailable"):
         north.step("released")
-    assert "cannot sign the change yet" in north.comity("observe", "end", "*/**")["warnings"][0]
+    assert "cannot sign the change yet" in north.comity("audit-mode", "end", "*/**")["warnings"][0]
     with pytest.raises(NodeError, match="is unavailable"):
         north.step("secret_patients")
     assert len(read_audit_modes(home)) == count
@@ -115,9 +115,9 @@ def test_audit_mode_is_recorded_in_each_coalition_before_step_runs(study_harness
 def test_command_signs_audit_mode_record_while_node_is_stopped(study_harness: StudyHarness) -> None:
     north = study_harness.member(NORTH)
     home = NodeDirectory(north.home)
-    north.comity("observe", "start", "*/**")
+    north.comity("audit-mode", "start", "*/**")
     assert can_run_without_node(north, "a")
-    north.comity("observe", "end", "*/**")
+    north.comity("audit-mode", "end", "*/**")
     study_harness.create_coalition("home", [north], HOME_POLICY)
     assert read_control_parameters(home, "audit_mode") == [{"others": 0, "more": 0, "earlier": 1}]
     north.stop()
@@ -126,7 +126,7 @@ def test_command_signs_audit_mode_record_while_node_is_stopped(study_harness: St
     assert not can_run_without_node(north, "by_hand")
     asset_names = [f"{NORTH}/table_{number}" for number in range(2_000)]
     home.audit_mode_file.write_text(json.dumps([*asset_names, f"{NORTH}/a b\n\u202e"]))
-    patterns = north.comity("observe", "start", "a")["patterns"]
+    patterns = north.comity("audit-mode", "start", "a")["patterns"]
     assert read_audit_modes(home) == [OFF, AuditModeScope(tuple(patterns))]
     assert can_run_without_node(north, "a")
     listed = home.governed.read_bytes()
@@ -140,7 +140,7 @@ def test_command_signs_audit_mode_record_while_node_is_stopped(study_harness: St
     north.stop()
 
     execute_sql(home.store, "UPDATE logs SET ahead = (SELECT note FROM checkpoints)")
-    assert "Audit mode was not enabled" in north.run_for_output("observe", "start", "b", status=2)
+    assert "Audit mode was not enabled" in north.run_for_output("audit-mode", "start", "b", status=2)
     assert (can_run_without_node(north, "a"), can_run_without_node(north, "b")) == (True, False)
 
 
@@ -154,7 +154,7 @@ def test_older_store_without_decisions_is_recognized_as_upgraded(study_harness: 
     home.governed.write_text(json.dumps({"member": NORTH, "patterns": ["*/**"]}))
     home.audit_mode_file.write_text(json.dumps([f"{NORTH}/a"]))
     assert can_run_without_node(north, "a")
-    north.comity("observe", "start", "b")
+    north.comity("audit-mode", "start", "b")
     assert [parameters["cause"] for parameters in read_control_parameters(home, "log_begins")] == ["upgrade"]
     assert read_audit_modes(home) == [AuditModeScope((f"{NORTH}/a", f"{NORTH}/b"))]
 
@@ -171,7 +171,7 @@ def prune(home: NodeDirectory) -> int:
 def test_pruning_is_signed_and_log_continues(study_harness: StudyHarness, before: str) -> None:
     north, institute = create_clinic_and_institute(study_harness)
     study = NodeDirectory(north.home).list_coalitions()[1]
-    north.comity("observe", "start", "watched")
+    north.comity("audit-mode", "start", "watched")
     for _ in range(4):
         north.materialize("released")
     north.stop()
@@ -217,7 +217,7 @@ def test_coalition_can_be_pruned_after_leaving(study_harness: StudyHarness, *, h
     study = NodeDirectory(north.home).list_coalitions()[1]
     for _ in range(4):
         north.materialize("released")
-    north.comity("coalition", "leave", "--at-once", "--coalition", "study")
+    north.comity("coalition", "leave", "--immediately", "--coalition", "study")
     north.stop()
     downgrade_store(study.store, 5)
     if has_new_key:

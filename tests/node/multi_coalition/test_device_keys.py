@@ -74,7 +74,7 @@ def test_organization_key_migrates_to_hardware_token(
         for member in members:
             member.comity("coalition", "join", file)
         # The node does not wait for the slowest coalition.
-        output = north.run_for_output("key", "renew", "--again", "all")
+        output = north.run_for_output("key", "renew", "--re-sign", "all")
         assert (f"rm {keys / 'organization.pem'}" in output) == (name == "home")
     (keys / "organization.pem").unlink()
     north.comity("node", "backup", study_harness.directory / "backup")

@@ -145,16 +145,16 @@ def test_filter_list_in_audit_mode_blocks_steps_until_rematerialized(study_harne
         copy = north.bridge.check_release(ReleaseRequest(materialization.actuation, INSTITUTE, copying=True))
         assert (copy.allowed, copy.causes[0].code) == (False, "input_without_lineage")
 
-    north.comity("observe", "start", "withdrawals")
+    north.comity("audit-mode", "start", "withdrawals")
     assert_all_blocked("First run `comity audit-mode end withdrawals`. Materialize withdrawals again")
-    north.comity("observe", "start", "*/**")
+    north.comity("audit-mode", "start", "*/**")
     assert north.step(outputs).outcome == "ungoverned"
-    north.comity("observe", "end", "*/**")
+    north.comity("audit-mode", "end", "*/**")
     study_harness.restart(north)
     assert_all_blocked("Materialize withdrawals again")
     north.materialize("beds")
     north.materialize("withdrawals")
-    north.comity("observe", "start", "beds")
+    north.comity("audit-mode", "start", "beds")
     assert north.step(outputs).outcome == "restrict"
 
 

@@ -297,7 +297,7 @@ def test_site_can_set_stricter_limits_and_withdraw_offer(members, table):
         10,
         "--per-day",
         1,
-        "--asker",
+        "--requester",
         INSTITUTE,
     )
     assert "can raise this minimum but not lower it" in north.run_for_output(
@@ -404,7 +404,7 @@ def test_aggregate_revealing_new_patient_is_withheld_until_officer_releases_it(m
     result = institute.comity("pool", sql)
     assert (result["rows"][0]["patients"], result["rows"][0]["days"]) == (None, None)
     assert "earlier query" in str(result["notes"])
-    let_go = ("offer", "--let-go", result["question"], "--yes")
+    let_go = ("offer", "--release-withheld", result["question"], "--yes")
     assert "or even a single person" in north.run_for_output(
         *let_go[:-1], *create_officer_options(north), status=2
     )

@@ -31,7 +31,7 @@ async def test_decision_show_prints_evaluation_trace(temp_dir: Path) -> None:
         response = await submit_step(
             node, build_step_request("released", "patients", purpose="survival_study")
         )
-        text = (await run_cli(node, "decision", "show", response.permit[:12], "--working")).output
+        text = (await run_cli(node, "decision", "show", response.permit[:12], "--trace")).output
         for part in (
             "matches the signed vote byte for byte",
             f"spiffe://{NORTH}/node/n1 (automation) made the request using credential ",
@@ -44,14 +44,14 @@ async def test_decision_show_prints_evaluation_trace(temp_dir: Path) -> None:
             f"Input: {NORTH}/patients, generation 1",
         ):
             assert part in text, (part, text)
-        result = (await run_cli(node, "decision", "show", response.intent, "--working", "--json")).json
+        result = (await run_cli(node, "decision", "show", response.intent, "--trace", "--json")).json
         assert (result["decision"], result["outcome"]) == (response.permit, "restrict")
         assert result["workings"][0]["votes"][0]["equal"]
         waiting = await submit_step(node, build_step_request("pooled", "patients", wait_s=0.0))
         await node.wait_for_status(
             lambda status: [row["standing"] for row in status["waiting"]] == ["deferred"]
         )
-        text = (await run_cli(node, "decision", "show", waiting.intent[:10], "--working")).output
+        text = (await run_cli(node, "decision", "show", waiting.intent[:10], "--trace")).output
         assert "not decided" in text
         assert f"{NORTH}/pooled must wait." in text
         assert "because approval_missing, from the rule dpo" in text

@@ -321,7 +321,7 @@ def test_new_organization_key_reissues_only_the_newest_credential(harness, north
     )
     north.comity("coalition", "join", draft)
     assert get_credentials(north)["home"]["state"] == "revoked"
-    north.comity("key", "renew", "--organization-key", key, "--again", "all")
+    north.comity("key", "renew", "--organization-key", key, "--re-sign", "all")
     assert north.comity("key", "renew", "--organization-key", key)["void"] == []
     harness.restart(north)
     assert [submit(north, workload, asset).outcome for asset in ("export", "other")] == ["refuse", "execute"]

@@ -98,7 +98,7 @@ def test_undeclared_table_is_refused_if_governed_and_otherwise_warns(clinic, cap
     assert "not a declared input" not in caplog.text
     write(node, export, comity.Query("from codes"))
     assert '"codes", which is not a declared input' in caplog.text
-    node.comity("observe", "start", "own/copy")
+    node.comity("audit-mode", "start", "own/copy")
     write(node, export, comity.Query("select id as n from patients"))
 
 

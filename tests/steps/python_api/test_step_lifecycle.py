@@ -77,7 +77,7 @@ def test_step_versions_match_node_records(clinic, caplog):
 def test_deferred_step_proceeds_after_approval(clinic):
     deferral = capture_error(comity.StepDeferred, run_copy_step, "patients", "own/approved", wait_max_s=1)
     assert [need.code for need in deferral.needs] == ["approval"]
-    assert "officer" in deferral.needs[0].in_words()
+    assert "officer" in deferral.needs[0].describe()
     assert not Path("data/own/approved.parquet").exists()
     create_approver(clinic.node, clinic.coalition)(deferral.intent)
     step = run_copy_step("patients", "own/approved", wait_max_s=DEADLINE_S)
@@ -397,10 +397,10 @@ def test_ungoverned_output_of_governed_step_is_recorded():
 
 
 def test_asset_in_audit_mode_is_written_unrestricted_and_reported(clinic):
-    clinic.node.comity("observe", "start", "out/watched")
+    clinic.node.comity("audit-mode", "start", "out/watched")
     assert run_copy_step("patients", "out/watched").outcome == "ungoverned"
     assert pd.read_parquet("data/out/watched.parquet").equals(build_patients_table())
-    report = clinic.node.run_for_output("observe", "report")
+    report = clinic.node.run_for_output("audit-mode", "report")
     assert f"{NORTH}/out/watched" in report
     assert "restrict, 1 run" in report
     with comity.step(inputs=["patients"], outputs=["released", "out/watched"]) as step:
@@ -445,7 +445,7 @@ def test_dry_run_stores_nothing_and_sample_is_stored_separately(clinic, caplog):
             "data-steward",
         )
         issued = clinic.node.comity(
-            *issue_arguments, "--subject", f"automation/{name}", "--realm", f"preview/{name}"
+            *issue_arguments, "--subject", f"automation/{name}", "--environment", f"preview/{name}"
         )
         return {"purpose": name, "credential": issued["record"]}
 

@@ -78,7 +78,7 @@ def run_and_decline(*arguments: object) -> str:
 
 
 def get_outdated_versions(member: StudyMember, asset: str, *more: str) -> dict[str, tuple]:
-    report = member.comity("uses", asset, "--made", "--coalition", "study", *more)
+    report = member.comity("uses", asset, "--downstream", "--coalition", "study", *more)
     fields = ("versions", "had", "copied", "copies_deleted", "deleted")
     return {entry["asset"]: tuple(map(entry.get, fields)) for entry in report.get("out_of_date", ())}
 
@@ -138,7 +138,7 @@ def test_copies_are_deleted_automatically_and_originals_need_confirmation(harnes
     expected = {RELEASED: (2, holders, 1, 1, 2), f"{INSTITUTE}/pooled": (1, ["*", INSTITUTE], 1, 1, 1)}
     wait_until_truthy(lambda: get_outdated_versions(institute, RELEASED) == expected)
     wait_until_truthy(lambda: get_outdated_versions(north, RELEASED).get(f"{INSTITUTE}/pooled", [0])[-1])
-    assert "backups, or copies saved by readers" in north.run_for_output("uses", "released", "--made")
+    assert "backups, or copies saved by readers" in north.run_for_output("uses", "released", "--downstream")
 
     north.comity("audit", "--out", "report", "--coalition", "study")
     command_line.run_comity("verify", "report", "--roots", "report/roots.toml", status=0)
@@ -205,7 +205,7 @@ def test_pending_release_is_deleted_and_unrecorded_file_is_kept(harness):
     store.copy_approved(north.bridge)
     assert list_files_with_withdrawn_name("north/.results") == north.reader().list_waiting_intents() == []
 
-    north.comity("observe", "start", "released")
+    north.comity("audit-mode", "start", "released")
     run_source_step("released", **north_options)
     report = north.comity("node", "prune", "--out-of-date", "north", "--yes", status=1)
     assert "without a record" in report["left"][0]

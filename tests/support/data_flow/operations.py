@@ -904,7 +904,7 @@ class Operations:
             self.back_up()
             self.restore()
         for word in ("start", "end"):
-            self.deployment.comity("observe", word, AUDIT_MODE_ASSET)
+            self.deployment.comity("audit-mode", word, AUDIT_MODE_ASSET)
         ids = {}
         for coalition in self.deployment.coalitions:
             within = ("--coalition", coalition)
