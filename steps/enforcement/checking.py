@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Literal, TypeAlias
 
+from comity.libraries.phrases import format_count
 from comity.node.client import CodedReason, PermittedOutput
 from comity.node.client.permit_values import PermitValues
 from comity.protocol.decision_inputs.setting_names import get_setting_name
@@ -42,7 +43,7 @@ from comity.steps.enforcement.obligations import (
     parse_column_obligations,
     require_direct_write_verifiable,
 )
-from comity.steps.tables.formats import UnwritableError, build_unwritable_error, pluralize
+from comity.steps.tables.formats import UnwritableError, build_unwritable_error
 
 if TYPE_CHECKING:
     from comity.steps.tables.arrow import Table
@@ -306,8 +307,8 @@ def _require_minimum_group_sizes(
         if rows := result.count_rows_below_minimum(testable):
             columns = ", ".join(map(repr, testable.group_columns))
             problem = (
-                f"{result.what} contains {pluralize(rows, 'row')} that the permit filters out with {obligation.code} on"
-                f" {columns}."
+                f"{result.what} contains {format_count(rows, 'row')} that the permit filters out with"
+                f" {obligation.code} on {columns}."
             )
             raise build_unwritable_error("staged_rows_not_permitted", problem, column=testable.column)
 

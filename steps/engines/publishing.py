@@ -12,6 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
+from comity.libraries.phrases import format_count
 from comity.node.client import PermittedOutput
 from comity.steps.enforcement.checking import require_within_permit
 from comity.steps.enforcement.column_names import (
@@ -37,7 +38,7 @@ from comity.steps.engines.query_parsing import list_table_names, to_read_only_su
 from comity.steps.engines.restricting import RestrictedQuery, build_withheld_report, restrict_query
 from comity.steps.engines.table import Query, TableName
 from comity.steps.storage.interfaces import MeasuredVersion
-from comity.steps.tables.formats import UnwritableError, build_unwritable_error, pluralize
+from comity.steps.tables.formats import UnwritableError, build_unwritable_error
 
 if TYPE_CHECKING:
     from comity.steps.enforcement.restriction import RestrictedTable
@@ -378,7 +379,7 @@ def _build_replacement_condition(
         raise build_unwritable_error(NOT_ENFORCEABLE, reason)
     if outside := engine.count_rows(target.build_other_rows_subquery(partitions.values(), staged)):
         reason = (
-            f"Found {pluralize(outside, 'row')} outside this run's partitions, based on the values of"
+            f"Found {format_count(outside, 'row')} outside this run's partitions, based on the values of"
             f" {_format_column_names(sorted(partition_columns))}."
         )
         raise build_unwritable_error("staged_rows_of_another_partition", reason, rows=outside)

@@ -12,6 +12,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from typing import Final
 
+from comity.libraries.phrases import format_count
 from comity.node.client import CodedReason, PermittedOutput
 from comity.steps.enforcement.checking import RowOrigin, find_permit_violation, require_within_permit
 from comity.steps.enforcement.column_names import find_matching_columns, fold_case
@@ -37,7 +38,7 @@ from comity.steps.engines.contents import (
 from comity.steps.engines.engine_base import HAS_ROW_SECURITY, IS_VIEW, PARTIAL_LIST, Engine
 from comity.steps.engines.table import TableName
 from comity.steps.storage.interfaces import MeasuredVersion, mark_older_rows
-from comity.steps.tables.formats import UnwritableError, build_unwritable_error, pluralize
+from comity.steps.tables.formats import UnwritableError, build_unwritable_error
 
 _DATA_NOT_DELETED_NOTICE: Final = (
     "Comity never deletes data that a step writes directly. Change the step so that it omits this data."
@@ -299,7 +300,7 @@ def _reject_writes_outside_partitions(
         added = 0 if before.other_rows is None else count - before.other_rows
         if added > 0:
             message = (
-                f"{empty_message}, but {pluralize(added, 'row')} appeared outside this run's partitions."
+                f"{empty_message}, but {format_count(added, 'row')} appeared outside this run's partitions."
             )
             raise build_unwritable_error("partitions_not_mapped", message, f"Check {check}.", rows=added)
         target.warn(f"{empty_message}. If you expected rows, check {check}.")

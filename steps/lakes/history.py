@@ -18,10 +18,10 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
+from comity.libraries.phrases import format_count
 from comity.protocol.errors import ConfigError
 from comity.steps.lakes.snapshot import LakeSnapshot
 from comity.steps.storage.exchange.object_versions import list_object_versions
-from comity.steps.tables.formats import pluralize
 
 ProgressCallback: TypeAlias = Callable[[str, int, int], object]
 
@@ -190,7 +190,7 @@ class TableHistory(ABC):
                 )
                 if count := sum(not _POINTER_FILE.fullmatch(version.path) for version in noncurrent_versions):
                     locations.append(
-                        f"{pluralize(count, 'noncurrent object version')} in {self.lake.location}. {remedy}"
+                        f"{format_count(count, 'noncurrent object version')} in {self.lake.location}. {remedy}"
                     )
                 return locations
         unknown = f"any noncurrent object versions and soft-deleted objects in {self.lake.location}. {remedy}"

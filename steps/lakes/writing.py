@@ -16,6 +16,7 @@ from dataclasses import dataclass, replace
 from itertools import chain, islice
 from typing import Any, Final
 
+from comity.libraries.phrases import format_count
 from comity.node.client import NodeError, PermittedOutput, ReadRequest, ReadResponse
 from comity.node.client.permit_values import PermitValues
 from comity.protocol.decision_inputs.masked_columns import KEYS_DIFFER
@@ -55,7 +56,7 @@ from comity.steps.storage.content_digest import compute_content_digest
 from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion, mark_older_rows
 from comity.steps.tables.arrow import is_batch_reader, is_lazy_frame, pa, redact_errors
 from comity.steps.tables.data_frames import get_table_kind_for_class
-from comity.steps.tables.formats import UnwritableError, build_unwritable_error, pluralize
+from comity.steps.tables.formats import UnwritableError, build_unwritable_error
 from comity.steps.tables.table_inspection import InspectedTable, inspect_table_value
 
 SNAPSHOTS_MAX: Final = 100
@@ -410,9 +411,9 @@ class LakeOutput:
         if lake.file_selector and not self._has_new_branch_snapshots(lake):
             raise _build_outside_partition_error(lake.where, rows, missing)
         problem = (
-            f"The step wrote {pluralize(rows, 'row')}. {missing} The table has no new files. Write to the table's main"
-            " branch, or publish your branch before the write returns. If the write is a merge, declare its"
-            " merge keys."
+            f"The step wrote {format_count(rows, 'row')}. {missing} The table has no new files. Write to the"
+            " table's main branch, or publish your branch before the write returns. If the write is a merge,"
+            " declare its merge keys."
         )
         raise build_unwritable_error("output_not_bound", problem, asset=self._output.permitted.asset)
 
@@ -705,7 +706,7 @@ def _require_key_columns_unchanged(mode: WriteMode, permitted: PermittedOutput) 
 
 def _build_outside_partition_error(where: PartitionSelector, rows: int, outcome: str) -> UnwritableError:
     problem = (
-        f"Found {pluralize(rows, 'row')} outside this run's partitions, based on the values of"
+        f"Found {format_count(rows, 'row')} outside this run's partitions, based on the values of"
         f" {', '.join(map(repr, where))}. {outcome}"
     )
     return build_unwritable_error("staged_rows_of_another_partition", problem, rows=rows)

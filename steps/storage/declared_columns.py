@@ -11,8 +11,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
+from comity.libraries.phrases import format_count
 from comity.steps.enforcement.checking import TableToCheck
-from comity.steps.tables.formats import build_unwritable_error, pluralize
+from comity.steps.tables.formats import build_unwritable_error
 
 if TYPE_CHECKING:
     from comity.libraries.data_subjects.subject_index import SubjectSet
@@ -76,6 +77,6 @@ def validate_declared_columns(
                 )
     for column, outside in outside_counts.items():
         if outside:
-            message = f"Found {pluralize(outside, 'row')} outside this partition, based on the values of {column!r}."
+            message = f"Found {format_count(outside, 'row')} outside this partition, based on the values of {column!r}."
             raise build_unwritable_error("staged_rows_of_another_partition", message, rows=outside)
     return collect_subjects(declared.subject, result.names, result.iter_batches) if declared.subject else None

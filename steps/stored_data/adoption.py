@@ -16,6 +16,7 @@ from typing import Final
 
 import msgspec
 
+from comity.libraries.phrases import format_count
 from comity.node.client import CodedReason, PermittedOutput, StepResponse
 from comity.node.client.adoption_schemas import AdoptionCandidate, InspectionResult, ProjectGraph
 from comity.node.client.step_schemas import StepOutcome
@@ -41,7 +42,7 @@ from comity.steps.stored_data.project import (
     StoredProject,
 )
 from comity.steps.stored_data.upstream_classes import add_upstream_classes
-from comity.steps.tables.formats import UnwritableError, pluralize
+from comity.steps.tables.formats import UnwritableError
 
 CLASSIFIED_COLUMNS_MAX: Final = 5_000
 """The number of classified columns at which a new intent is started, to stay well within the size limit of a record."""
@@ -195,7 +196,7 @@ class _Adoption:
             project.build_request("adopt", partitions), context=measure_context(project.code), wait_s=wait_s
         )
         suffix = f" for purpose {request.purpose}" if request.purpose else ""
-        self.say(f"requesting a decision on {pluralize(len(partitions), 'version')}{suffix}")
+        self.say(f"requesting a decision on {format_count(len(partitions), 'version')}{suffix}")
 
         def report_waiting(_: StepResponse, needs: str, remaining_s: float) -> None:
             self.say(f"waiting up to {remaining_s:.0f} s for {needs}")

@@ -14,9 +14,10 @@ from typing import Any, Final, TypeAlias
 
 import numpy as np
 
+from comity.libraries.phrases import format_count
 from comity.steps.tables.arrow import Table, convert_to_arrow, pa, pc, pd, redact_errors
 from comity.steps.tables.data_frames import convert_to_kind, get_default_table_kind
-from comity.steps.tables.formats import build_unwritable_error, pluralize
+from comity.steps.tables.formats import build_unwritable_error
 from comity.steps.tables.pandas_types import STRING_TYPES, decode_dictionary
 
 TimeWindow: TypeAlias = tuple[datetime, datetime]
@@ -181,7 +182,7 @@ def split_into_partitions(
             tables[partition] = convert_to_kind(table.filter(rows), get_default_table_kind(value))
     if outside := pc.sum(unassigned).as_py():
         message = (
-            f"Found {pluralize(outside, 'row')} outside this run's partitions, based on the values of"
+            f"Found {format_count(outside, 'row')} outside this run's partitions, based on the values of"
             f" {', '.join(map(repr, columns))}."
         )
         raise build_unwritable_error("staged_rows_of_another_partition", message, rows=outside)

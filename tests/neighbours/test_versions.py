@@ -99,6 +99,6 @@ def test_login_through_inspecting_proxy_requires_trusted_root_certificate(progra
         variables = {"HTTPS_PROXY": address, **variables}
         return subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
 
-    assert "CERTIFICATE_VERIFY_FAILED" in log_in().stderr
+    assert "doesn't trust the TLS certificate" in log_in().stderr
     trusted_result = log_in(SSL_CERT_FILE=str(root))
     assert trusted_result.stdout == "anna\n", trusted_result.stderr

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from comity.libraries.phrases import format_count
 from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.errors import NEGATIVE
-from comity.node.cli.terminal.formatting import format_count
 from comity.node.cli.terminal.options import (
     HomeOption,
     JsonOption,

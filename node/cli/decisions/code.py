@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
+from comity.libraries.phrases import format_count
 from comity.node.cli.decisions.intent_output import print_intent
 from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.errors import NEGATIVE, require_confirmation
 from comity.node.cli.terminal.formatting import (
     format_code_statement,
-    format_count,
     format_time,
     format_time_to_minute,
     shorten_id,

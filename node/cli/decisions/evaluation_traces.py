@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
+from comity.libraries.phrases import format_count
 from comity.node.cli.terminal.formatting import (
     format_asset_partition,
     format_code_statement,
-    format_count,
     format_reason,
     format_time,
     shorten_id,

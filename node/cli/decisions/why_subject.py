@@ -11,8 +11,9 @@ from typing import Final
 import typer
 
 from comity.libraries.data_subjects.subject_index import canonicalize_subject
+from comity.libraries.phrases import format_count
 from comity.node.cli.terminal.errors import NEGATIVE
-from comity.node.cli.terminal.formatting import format_asset_partition, format_count, format_time, shorten_id
+from comity.node.cli.terminal.formatting import format_asset_partition, format_time, shorten_id
 from comity.node.cli.terminal.options import CommonOptions
 from comity.node.cli.terminal.output import Console, print_output
 from comity.node.client.subject_client import iter_indexed_versions

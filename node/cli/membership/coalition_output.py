@@ -8,7 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from comity.node.cli.terminal.formatting import format_count, format_time
+from comity.libraries.phrases import format_count
+from comity.node.cli.terminal.formatting import format_time
 from comity.node.cli.terminal.output import Console, print_table
 from comity.node.messages.escaping import quote_if_needed
 from comity.protocol.limits import LEASE_S

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Final
 
 import typer
 
+from comity.libraries.phrases import format_count
 from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.errors import NEGATIVE
-from comity.node.cli.terminal.formatting import format_count
 from comity.node.cli.terminal.invocation import VerbatimText, find_local_node_directory
 from comity.node.cli.terminal.options import CommonOptions
 from comity.node.cli.terminal.output import Console, print_output

@@ -12,9 +12,10 @@ from typing import Annotated, Any, Final
 
 import typer
 
+from comity.libraries.phrases import format_count
 from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.errors import require_confirmation
-from comity.node.cli.terminal.formatting import format_count, format_time
+from comity.node.cli.terminal.formatting import format_time
 from comity.node.cli.terminal.invocation import has_worker_environment
 from comity.node.cli.terminal.options import (
     CommonOptions,

@@ -8,8 +8,8 @@ from __future__ import annotations
 from functools import partial
 from pathlib import Path
 
+from comity.libraries.phrases import format_count
 from comity.node.cli.terminal.errors import require_confirmation
-from comity.node.cli.terminal.formatting import format_count
 from comity.node.cli.terminal.invocation import VerbatimText
 from comity.node.cli.terminal.options import CommonOptions
 from comity.node.cli.terminal.output import Console, show_lines

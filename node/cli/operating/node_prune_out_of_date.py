@@ -11,8 +11,9 @@ from typing import Any, Final
 
 import typer
 
+from comity.libraries.phrases import format_count
 from comity.node.cli.terminal.errors import NEGATIVE, require_confirmation
-from comity.node.cli.terminal.formatting import format_asset_partition, format_count, shorten_asset_name
+from comity.node.cli.terminal.formatting import format_asset_partition, shorten_asset_name
 from comity.node.cli.terminal.options import CommonOptions
 from comity.node.cli.terminal.output import Console, print_table, show_lines
 from comity.node.cli.terminal.progress import show_progress

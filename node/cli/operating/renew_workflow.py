@@ -12,8 +12,9 @@ from typing import Any, Final, Literal
 import typer
 
 from comity.attestation.authority.authoring import SigningIdentity
+from comity.libraries.phrases import format_count
 from comity.node.cli.terminal.errors import NEGATIVE, require_confirmation
-from comity.node.cli.terminal.formatting import format_count, format_time_to_minute
+from comity.node.cli.terminal.formatting import format_time_to_minute
 from comity.node.cli.terminal.options import SigningOptions
 from comity.node.cli.terminal.output import Console, print_output, print_table, print_warnings
 from comity.node.client import NodeError, NodeNotRunningError

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from comity.libraries.phrases import format_count
 from comity.node.cli.provenance.report_output import (
     convert_coverage_to_dict,
     format_row_totals,
@@ -20,7 +21,6 @@ from comity.node.cli.provenance.report_output import (
 )
 from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.errors import NEGATIVE
-from comity.node.cli.terminal.formatting import format_count
 from comity.node.cli.terminal.options import CommonOptions, declare_flag, declare_option
 from comity.node.cli.terminal.output import Console, print_output, print_warnings
 from comity.node.cli.terminal.progress import show_progress

@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from comity.node.cli.terminal.formatting import format_count, format_time, shorten_id
+from comity.libraries.phrases import format_count
+from comity.node.cli.terminal.formatting import format_time, shorten_id
 from comity.node.cli.terminal.output import Console
 
 if TYPE_CHECKING:

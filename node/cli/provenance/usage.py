@@ -11,11 +11,12 @@ from typing import Annotated
 import msgspec
 import typer
 
+from comity.libraries.phrases import format_count
 from comity.node.cli.provenance.audit import NamesOption
 from comity.node.cli.provenance.report_output import PRINTED_FINDINGS_MAX
 from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.errors import NEGATIVE
-from comity.node.cli.terminal.formatting import format_count, shorten_id
+from comity.node.cli.terminal.formatting import shorten_id
 from comity.node.cli.terminal.options import CommonOptions, declare_option
 from comity.node.cli.terminal.output import Console, print_output, print_table
 from comity.node.cli.terminal.progress import show_progress

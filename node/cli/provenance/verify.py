@@ -15,10 +15,11 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import msgspec
 import typer
 
+from comity.libraries.phrases import format_count
 from comity.node.cli.provenance.report_output import LEVEL_MEANINGS, print_membership_changes
 from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.errors import NEGATIVE, UNMET, USAGE
-from comity.node.cli.terminal.formatting import format_asset_partition, format_count, shorten_id
+from comity.node.cli.terminal.formatting import format_asset_partition, shorten_id
 from comity.node.cli.terminal.options import JsonOption, declare_argument, declare_option
 from comity.node.cli.terminal.output import Console, print_output
 from comity.node.cli.terminal.progress import show_progress

@@ -10,7 +10,7 @@ from functools import cache
 from typing import Final
 
 from comity.attestation.evaluation.claims import PermittedPartition, ReadableRecord, find_permitted_partition
-from comity.node.cli.terminal.formatting import format_count
+from comity.libraries.phrases import format_count
 from comity.node.client.problems import format_truncated_list
 from comity.node.messages.coded_reasons import convert_obligation_to_reason
 from comity.node.messages.version_states import ADOPTION_MESSAGE

@@ -16,6 +16,7 @@ import typer
 from comity.attestation.bundles.offline import OnProgress
 from comity.attestation.bundles.roots import Roots, compute_roots_fingerprint
 from comity.attestation.logs.notes import Verifier, parse_verifier
+from comity.libraries.phrases import format_count
 from comity.node.audit.continuity import check_log_continuity, open_earlier_report
 from comity.node.audit.headline import Headline, build_headline
 from comity.node.audit.report_verification import ReportCheckResult, verify_report
@@ -41,7 +42,7 @@ from comity.node.cli.provenance.report_output import (
     print_verdict,
 )
 from comity.node.cli.terminal.errors import NEGATIVE, UNMET
-from comity.node.cli.terminal.formatting import format_count, format_time
+from comity.node.cli.terminal.formatting import format_time
 from comity.node.cli.terminal.output import Console, print_output
 from comity.node.cli.terminal.progress import show_progress
 from comity.protocol.errors import ConfigError, DecodeError

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Annotated, Final
 
-from comity.libraries.phrases import format_first_items
+from comity.libraries.phrases import format_count, format_first_items
 from comity.node.cli.terminal.commands import create_command_group, register_command
-from comity.node.cli.terminal.formatting import format_count, format_time_to_minute
+from comity.node.cli.terminal.formatting import format_time_to_minute
 from comity.node.cli.terminal.options import CommonOptions, declare_argument
 from comity.node.cli.terminal.output import Console, print_output, print_table, print_warnings
 from comity.protocol.serialization.identifiers import get_member_id

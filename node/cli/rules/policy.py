@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from comity.libraries.phrases import format_count
 from comity.node.cli.membership.coalition_output import (
     print_coalition_warnings,
     print_draft_changes,
@@ -32,7 +33,6 @@ from comity.node.cli.rules.rule_proposals import (
 )
 from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.errors import NEGATIVE, require_confirmation
-from comity.node.cli.terminal.formatting import format_count
 from comity.node.cli.terminal.options import (
     ClosedOption,
     CommonOptions,

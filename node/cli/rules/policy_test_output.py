@@ -7,7 +7,8 @@ from collections.abc import Iterable
 from dataclasses import asdict, replace
 from typing import Any
 
-from comity.node.cli.terminal.formatting import format_count, shorten_asset_name, shorten_id
+from comity.libraries.phrases import format_count
+from comity.node.cli.terminal.formatting import shorten_asset_name, shorten_id
 from comity.node.cli.terminal.output import Console, print_table
 from comity.node.client.governance_schemas import ChangedDecision, UnevaluatedDecision
 from comity.node.client.step_schemas import CodedReason

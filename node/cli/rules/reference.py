@@ -8,9 +8,10 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Annotated, Literal, TypeAlias
 
+from comity.libraries.phrases import format_count
 from comity.node.cli.rules.record import deliver_and_report
 from comity.node.cli.terminal.commands import create_command_group, register_command
-from comity.node.cli.terminal.formatting import format_count, shorten_id
+from comity.node.cli.terminal.formatting import shorten_id
 from comity.node.cli.terminal.options import (
     DaysOption,
     OutOption,

@@ -9,7 +9,7 @@ from collections import Counter
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
-from comity.node.cli.terminal.formatting import format_count
+from comity.libraries.phrases import format_count
 from comity.node.cli.terminal.options import declare_option
 from comity.node.cli.terminal.output import Console, print_table
 from comity.node.cli.terminal.progress import show_progress

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
+from comity.libraries.phrases import format_count
 from comity.node.cli.running.stored_projects import (
     DbtOption,
     FileOption,
@@ -19,7 +20,6 @@ from comity.node.cli.running.stored_projects import (
 )
 from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.errors import DEFERRED, NEGATIVE
-from comity.node.cli.terminal.formatting import format_count
 from comity.node.cli.terminal.options import (
     CommonOptions,
     RunCredentialOption,

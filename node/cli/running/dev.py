@@ -12,9 +12,10 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
 
 import typer
 
+from comity.libraries.phrases import format_count
 from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.errors import INTERRUPTED, NEGATIVE
-from comity.node.cli.terminal.formatting import format_count, shorten_id
+from comity.node.cli.terminal.formatting import shorten_id
 from comity.node.cli.terminal.options import JsonOption, declare_number_option, declare_option
 from comity.node.cli.terminal.output import Console, print_output, print_table
 from comity.node.messages.escaping import format_safe_json, quote_for_shell

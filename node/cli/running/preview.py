@@ -8,6 +8,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
+from comity.libraries.phrases import format_count
 from comity.node.cli.authority.credential import (
     AssetsOption,
     ClassesOption,
@@ -16,7 +17,7 @@ from comity.node.cli.authority.credential import (
 )
 from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.errors import require_confirmation
-from comity.node.cli.terminal.formatting import format_count, format_time, shorten_id
+from comity.node.cli.terminal.formatting import format_time, shorten_id
 from comity.node.cli.terminal.options import (
     SigningOptions,
     declare_argument,

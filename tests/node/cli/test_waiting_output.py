@@ -6,8 +6,8 @@ from typing import Any
 
 from rich.console import Console
 
+from comity.libraries.phrases import format_count
 from comity.node.cli.decisions.intent_output import format_asset_partitions, print_waiting_intents
-from comity.node.cli.terminal.formatting import format_count
 from memory_coalition import BOARD, INSTITUTE, NORTH, SOUTH
 
 ROW: dict[str, Any] = {

@@ -232,7 +232,7 @@ def test_provider_is_reachable_through_proxy_with_private_ca(temp_dir: Path) -> 
         provider = OidcProvider(Path(), build_config(fake_provider.issuer))
         with (
             use_proxy_environment(proxy.url),
-            pytest.raises(ProviderError, match="CERTIFICATE_VERIFY_FAILED"),
+            pytest.raises(ProviderError, match="doesn't trust the TLS certificate"),
         ):
             provider.discover_endpoints()
         with use_proxy_environment(proxy.url, SSL_CERT_FILE=str(fake_provider.certificate)):

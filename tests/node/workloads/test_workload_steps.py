@@ -102,7 +102,7 @@ def test_manual_trusts_an_issuer_with_a_private_ca(north, tmp_path):
         options["--issuer"] = issuer.url
         del options["--ca-file"]
         command = (*arguments[:3], *(f"{name}={value}" for name, value in options.items()))
-        assert "CERTIFICATE_VERIFY_FAILED" in north.comity(*command)["warnings"][0]
+        assert "doesn't trust the TLS certificate" in north.comity(*command)["warnings"][0]
         trust_result = north.comity(*command, "--ca-file", issuer.ca_file)
         assert trust_result["warnings"] == []
 

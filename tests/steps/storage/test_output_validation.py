@@ -16,13 +16,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from comity.dagster_bridge import GovernedFilesIOManager
+from comity.libraries.phrases import format_count
 from comity.steps.tables.column_checks import (
     count_rows_outside_partition,
     get_column_type_names,
     matches_declared_type,
     split_into_partitions,
 )
-from comity.steps.tables.formats import UnwritableError, pluralize
+from comity.steps.tables.formats import UnwritableError
 from dagster_runs import get_step_failure, materialize
 from fake_node import FakeNode, create_fake_node_directory, decide_execute, make_restrict_decider
 
@@ -195,7 +196,7 @@ def test_rows_must_fall_within_partition_time_window(
     if outside:
         assert get_cause_code(result) == "staged_rows_of_another_partition"
         assert (
-            f"Found {pluralize(outside, 'row')} outside this partition, based on the values of 'at'"
+            f"Found {format_count(outside, 'row')} outside this partition, based on the values of 'at'"
             in get_step_failure(result, "released")[0]
         )
 
