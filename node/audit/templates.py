@@ -6,6 +6,7 @@ A template lists the requirements of a law or a review, each with the records th
 from __future__ import annotations
 
 from functools import cache
+from typing import Any
 
 import msgspec
 
@@ -51,6 +52,13 @@ class ReportTemplate(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     applies: str = ""
 
 
+def _apply_change(requirements: list[dict[str, Any]], change: dict[str, Any] | list[dict[str, Any]]) -> None:
+    """Update the requirements that have the same `at`. A list has separate fields for each of them, in order."""
+    changes = change if isinstance(change, list) else [change] * len(requirements)
+    for requirement, fields in zip(requirements, changes, strict=True):
+        requirement.update(fields)
+
+
 @cache
 def load_templates(format_version: int = NEWEST_FORMAT) -> dict[str, ReportTemplate]:
     """Return the audit report templates by name, in the wording of the given report format version."""
@@ -63,6 +71,7 @@ def load_templates(format_version: int = NEWEST_FORMAT) -> dict[str, ReportTempl
         overlay = templates
         templates = msgspec.to_builtins(load_templates(format_version - 1))
         for name, changes in overlay.items():
-            for requirement in templates[name]["demands"]:
-                requirement.update(changes.get(requirement["at"], {}))
+            for at, change in changes.items():
+                requirements = [entry for entry in templates[name]["demands"] if entry["at"] == at]
+                _apply_change(requirements, change)
     return msgspec.convert(templates, dict[str, ReportTemplate])

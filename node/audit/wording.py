@@ -26,7 +26,7 @@ from comity.node.store.history import HeaderSummary
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 NEWEST_FORMAT: Final = 10
-FIRST_OVERLAY_FORMAT: Final = 9
+FIRST_OVERLAY_FORMAT: Final = 8
 """The first format whose files contain only the differences from the previous format."""
 
 

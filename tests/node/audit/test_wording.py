@@ -134,11 +134,15 @@ def test_overlay_contains_only_changes_and_all_of_them_apply(format_version: int
         map(len, phrases.values())
     )
     for name, changes in read_frozen_toml(f"templates_{format_version}.toml").items():
-        for at, fields in changes.items():
-            (old,) = (entry for entry in load_templates(format_version - 1)[name].demands if entry.at == at)
-            (new,) = (entry for entry in load_templates(format_version)[name].demands if entry.at == at)
-            changed = {field for field in old.__struct_fields__ if getattr(old, field) != getattr(new, field)}
-            assert changed == fields.keys(), (name, at)
+        for at, change in changes.items():
+            before = [entry for entry in load_templates(format_version - 1)[name].demands if entry.at == at]
+            after = [entry for entry in load_templates(format_version)[name].demands if entry.at == at]
+            listed = change if isinstance(change, list) else [change]
+            for old, new, fields in zip(before, after, listed, strict=True):
+                changed = {
+                    field for field in old.__struct_fields__ if getattr(old, field) != getattr(new, field)
+                }
+                assert changed == fields.keys(), (name, at)
 
 
 def test_format_7_changes_only_the_text_of_format_6() -> None:
