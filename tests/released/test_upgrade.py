@@ -1,357 +1,217 @@
-"""Members that run a release and members that run this one decide together, and upgrade one by one."""
+"""Tests mixed versions: nodes and workers of the previous release work with the current code, and upgrade one by one.
+
+Every node, command, and step is a separate process, which imports either the release's source or the current one.
+"""
 
 from __future__ import annotations
 
-import dataclasses
 import json
 import subprocess
 import sys
-import time
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import ExitStack
+from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
+import pandas as pd
 import pytest
 
-from comity.attestation.authority.authoring import SigningIdentity
-from comity.attestation.authority.signing import SigningKey
-from comity.attestation.bundles.engine import compute_engine_id, compute_vectors_digest
-from comity.attestation.logs.origins import build_log_origin
-from comity.node.client import (
-    ADDITIONAL_PARTITIONS_MAX,
-    InputSpec,
-    MaterializationRequest,
-    NodeClient,
-    NodeError,
-    OutputSpec,
-    StartRequest,
-    StepRequest,
-)
-from comity.node.client.audit_client import AuditClient
-from comity.node.client.subject_index import SubjectSet
-from comity.node.clock import SystemClock
-from comity.node.core.cosigning import handle_cosign_request, list_log_fork_proofs
+from comity import __version__
+from comity.attestation.bundles.engine_ids import NEWEST_EDITION, compute_engine_id
+from comity.node.coalition.epoch_signing import decode_epoch
+from comity.node.coalition.memberships import list_memberships
 from comity.node.node_dir.node_directory import NodeDirectory
-from comity.node.startup import build_core, read_node_directory
-from comity.node.store.queries import Store
-from comity.protocol.editions import EDITION_LIMITS, Edition
-from command_line import run_comity
-from in_process_nodes import build_clean_environment
-from memory_coalition import FOUR_MEMBERS
-from older_stores import execute_sql
-from organizations import CONTEXT, DIGEST, OrganizationProcess, run_organizations
-from study_coalitions import BASE, build_policy_toml
-from witness_simulation import build_cosign_request, build_log_leaves
+from comity.protocol.decision_inputs.editions import Edition
+from in_process_nodes import build_clean_environment, create_short_temp_dir
+from ports import find_free_ports
 
 pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
-FIRST = "b058463"
-SECOND = "9728908"
-THIRD = "19b90f8f"
-FOURTH = "d07f2370"
-FIFTH = "8a8ae316"
-SIXTH = "ff3d8104"
-SEVENTH = "a5fcb494"
-EIGHTH = "50a9b657"
-NINTH = "fd322400"
+PREVIOUS_RELEASE = "fd322400"
+PREVIOUS_VERSION = "0.8.0"
+PREVIOUS_EDITION = Edition.SIXTH
+TIMEOUT_S = 300
+COMITY = ("-m", "comity.node.cli")
+STUDY = ("--coalition", "study")
+EXPORT_STEP = """
+import sys
+import pandas as pd
+import comity
+
+rows = pd.DataFrame({"email": ["a@example.org"], "ward": ["north"], "days": [int(sys.argv[1])]})
+with comity.step(outputs=["partner_export"]) as step:
+    step.write("partner_export", rows)
+print(comity.__version__)
+"""
+IMPORT_STEP = """
+import sys
+import comity
+
+with comity.step(inputs=[sys.argv[1]], outputs=["received"]) as step:
+    step.write("received", step.read(sys.argv[1]))
+"""
 
 
-@pytest.fixture(params=[FIRST])
-def released_source(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Path:
-    """The source of a release, from the history of this repository."""
-    archive_result = subprocess.run(
-        ["git", "archive", request.param], cwd=ROOT, capture_output=True, check=False
-    )
-    if archive_result.returncode:
-        pytest.skip(f"the history has no {request.param}")
-    folder = tmp_path_factory.mktemp("released")
-    subprocess.run(["tar", "-x", "-C", folder], input=archive_result.stdout, check=True)
-    return folder / "src"
+@dataclass
+class Organization:
+    """A member's project directory, and the source code that its node and its steps run.
 
+    Commands use the node's source, because the current CLI refuses an older node.
+    """
 
-class ReleasedOrganization(OrganizationProcess):
-    """A member whose node is that of the release."""
+    folder: Path
+    node_source: Path
+    step_source: Path
+    stack: ExitStack
+    node: subprocess.Popen[str] | None = None
 
-    source: Path
+    @property
+    def member(self) -> str:
+        return f"{self.folder.name}.example"
 
-    def start(self) -> None:
-        arguments = ["node", "start", "--json", "--home", str(self.home), "--log-file", str(self.log)]
-        self.process = subprocess.Popen(
-            [sys.executable, "-P", "-m", "comity.node.cli", *arguments],
+    @property
+    def home(self) -> Path:
+        return self.folder / "node"
+
+    def spawn(self, source: Path, *arguments: object) -> subprocess.Popen[str]:
+        process = subprocess.Popen(
+            [sys.executable, "-P", *map(str, arguments)],
+            cwd=self.folder,
+            env=build_clean_environment(PYTHONPATH=str(source), COMITY_HOME=str(self.home)),
+            stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             text=True,
-            env=build_clean_environment(PYTHONPATH=str(self.source)),
-            start_new_session=True,
         )
+        self.stack.enter_context(process)
+        self.stack.callback(process.kill)
+        return process
 
+    def start_command(self, *arguments: object) -> subprocess.Popen[str]:
+        return self.spawn(self.node_source, *COMITY, *arguments, "--json")
 
-def build_large_request(count: int, run: str) -> StepRequest:
-    """A step that makes many assets."""
-    outputs = [OutputSpec(f"plain/{n}", media_type="text/csv") for n in range(count)]
-    return StepRequest(
-        "dagster",
-        run,
-        "many",
-        "study",
-        DIGEST,
-        outputs=outputs,
-        purpose="study",
-        context=CONTEXT,
-        wait_s=10.0,
-    )
+    def run_command(self, *arguments: object) -> Any:
+        return json.loads(read_output(self.start_command(*arguments)))
 
+    def run_step(self, script: str, argument: object) -> str:
+        return read_output(self.spawn(self.step_source, script, argument))
 
-def make_partitions(client: NodeClient, keys: list[str]) -> None:
-    """Make partitions of one asset in one step."""
-    outputs = [OutputSpec("plain/days", key, media_type="text/csv") for key in keys]
-    response = client.submit_step(dataclasses.replace(build_large_request(0, keys[0]), outputs=outputs))
-    assert response.outcome == "execute", response
-    asset = response.outputs[0].asset
-    while keys:
-        first, *other_keys = keys[:ADDITIONAL_PARTITIONS_MAX]
-        start_response = client.start(StartRequest(response.intent, asset, first, also=other_keys))
-        starts = [start_response.start, *(start.start for start in start_response.also)]
-        request, *others = [
-            MaterializationRequest(response.intent, start, asset, DIGEST, 1, "text/csv", key)
-            for start, key in zip(starts, keys, strict=False)
-        ]
-        materialization = client.actuate(dataclasses.replace(request, also=others))
-        keys = keys[1 + len(materialization.also) :]
+    def initialize(self, address: str) -> None:
+        self.folder.mkdir()
+        (self.folder / "export.py").write_text(EXPORT_STEP)
+        (self.folder / "receive.py").write_text(IMPORT_STEP)
+        self.run_command("init", self.member, "--address", address, "--open")
+        self.start_node()
 
+    def start_node(self) -> None:
+        self.node = self.start_command("node", "start", "--log-file", self.folder / "node.log")
+        assert json.loads(self.node.stdout.readline())["ready"]
 
-def make_from_partitions(organization: OrganizationProcess, count: int) -> None:
-    """Make an asset from so many partitions of another one. `pytest -rP` shows what it takes."""
-    client = NodeClient.of_home(organization.home, timeout_s=60)
-    keys = [f"day-{number}" for number in range(count)]
-    started_at = time.monotonic()
-    for position in range(0, count, 500):
-        make_partitions(client, keys[position : position + 500])
-    read = [InputSpec("plain/days", key) for key in keys]
-    for run in ("first", "second"):
-        submitted_at = time.monotonic()
-        outputs = [OutputSpec(f"plain/{run}", media_type="text/csv")]
-        request = dataclasses.replace(build_large_request(0, run), outputs=outputs, inputs=read, wait_s=300)
-        response = client.submit_step(request)
-        assert response.outcome == "execute", response
-        decided_at = time.monotonic()
-        organization.materialize_output(response)
-        timing = (
-            f"decided in {decided_at - submitted_at:.1f} s, recorded in {time.monotonic() - decided_at:.1f} s"
+    def upgrade_node(self) -> None:
+        self.node.terminate()
+        self.node.wait(TIMEOUT_S)
+        self.node_source = ROOT / "src"
+        self.start_node()
+
+    def wait_for_members(self) -> Any:
+        return self.run_command("node", "status", *STUDY, "--until", "all", "--within", 120)
+
+    def read_engines(self) -> tuple[bytes, ...]:
+        (study,) = (
+            entry for entry in list_memberships(NodeDirectory(self.home)) if entry.file.name == "study"
         )
-        sys.stdout.write(f"{run} asset from {count} partitions: {timing}\n")
-    sys.stdout.write(f"all: {time.monotonic() - started_at:.1f} s\n")
+        return decode_epoch(study.file.epochs[-1]).engines
 
 
-def read_an_indexed_version(new: OrganizationProcess, old: OrganizationProcess) -> None:
-    """The release takes a record that names an index of subjects as an input, and judges the new node's votes alike."""
-    new.materialize_output(new.submit_step("plain/decisions"), SubjectSet("id", ["4711"]))
-    assert len(new.run_command("why", "--subject", "4711")["decisions"]) == 1
-    old.materialize_output(old.submit_step("plain/letters", f"{new.member}/plain/decisions"))
-    bundle = old.home.parent / "letters.bundle"
-    old.run_command("lineage", "export", "plain/letters", "--out", bundle)
-    arguments = ["verify", str(bundle), "--roots", str(old.home / "roots.toml"), "--json"]
-    verified = subprocess.run(
-        [sys.executable, "-P", "-m", "comity.node.cli", *arguments],
-        capture_output=True,
-        env=build_clean_environment(PYTHONPATH=str(ReleasedOrganization.source)),
-        check=True,
-    )
-    assert json.loads(verified.stdout)["level"] == "re-judged"
+def read_output(process: subprocess.Popen[str]) -> str:
+    output, _ = process.communicate(timeout=TIMEOUT_S)
+    assert process.returncode == 0, (process.args, output)
+    return output
 
 
-def prove_two_histories(organization: OrganizationProcess, accused: OrganizationProcess) -> bytes:
-    """Show a node that does not run two histories with the key of another member. Returns the id of its proof."""
-    home = NodeDirectory(organization.home)
-    other = read_node_directory(NodeDirectory(accused.home))
-    author = SigningIdentity(accused.member, SigningKey.from_seed(other.node_seed), bytes(32))
-    with closing(Store(home.store)) as store:
-        core = build_core(read_node_directory(home), store, SystemClock())
-        origin = build_log_origin(accused.member, core.coalition, author.signer.public_key, 1)
-        for name in ("one", "two"):
-            handle_cosign_request(
-                core, build_cosign_request(author, origin, build_log_leaves(name, 3)), other.config.node
-            )
-        ((proof, _),) = list_log_fork_proofs(core)
-    # The other node would stop at these checkpoints as soon as it is upgraded.
-    execute_sql(home.store, "DELETE FROM cosigned")
-    return proof.id
+@pytest.fixture
+def organizations() -> Iterator[list[Organization]]:
+    """An institute that runs the current code, and a clinic and a registry that run the release."""
+    archive = subprocess.run(["git", "archive", PREVIOUS_RELEASE], cwd=ROOT, capture_output=True, check=False)
+    if archive.returncode:
+        pytest.skip(f"the Git history has no commit {PREVIOUS_RELEASE}")
+    with create_short_temp_dir() as directory, ExitStack() as stack:
+        release = directory / "release"
+        release.mkdir()
+        subprocess.run(["tar", "-x", "-C", release], input=archive.stdout, check=True)
+        sources = {"institute": ROOT / "src", "clinic": release / "src", "registry": release / "src"}
+        yield [Organization(directory / name, source, source, stack) for name, source in sources.items()]
 
 
-def assert_release_tolerates_logs(new: OrganizationProcess, old: OrganizationProcess, proof: bytes) -> None:
-    """The release cosigns nothing, and logs no error. It offers a proof in its feed, and counts the votes as before."""
-    problems = AuditClient(NodeClient.of_home(new.home, "reader")).request_cosignatures()["problems"]
-    assert (
-        problems[f"{old.member}/node/n1"]
-        == "the witness runs a version of Comity that does not support cosigning"
-    )
-    assert execute_sql(
-        NodeDirectory(old.home).store, "SELECT arrival IS NOT NULL FROM records WHERE id = ?", proof
-    ) == [(1,)]
-    assert all(member_status["counted"] for member_status in old.run_command("node", "status")["members"])
-    lines = [json.loads(line) for line in old.log.read_text().splitlines()]
-    assert [line for line in lines if line["level"] == "error"] == []
+def create_coalition(inviter: Organization, *invitees: Organization) -> None:
+    cards = [organization.home / "card.toml" for organization in (inviter, *invitees)]
+    fingerprint = inviter.run_command("coalition", "fingerprint", *cards)["fingerprint"]
+    answers = ("--fingerprint", fingerprint, "--automation", "data-steward")
+    policy = ("--asset", "partner_export", "--keep", "ward", "--keep", "days")
+    members = [f"--member={invitee.member}" for invitee in invitees]
+    invitation = inviter.start_command("coalition", "invite", "--name", "study", *policy, *members, *answers)
+    codes = json.loads(invitation.stdout.readline())["codes"]
+    joins = [
+        invitee.start_command("coalition", "join", codes[invitee.member], *answers) for invitee in invitees
+    ]
+    for process in (*joins, invitation):
+        read_output(process)
 
 
-def upgrade_one_by_one(members: list[OrganizationProcess], *, have_logs: bool = False) -> None:
-    """Old nodes and new ones decide together, and read what the others have made."""
-    first, *others = members
-    automation = ("--subject", "automation/steps", "--kind", "automation", "--node-key")
-    for member in (first, others[-1]):
-        member.run_command("node", "status", "--until", "all", "--within", "60")
-        member.run_command("credential", "issue", *automation, "--class", "data-steward")
-    first.materialize_output(first.submit_step("plain/before"))
-    first.materialize_output(first.submit_step("plain/reader", "plain/before"))
-    for number, member in enumerate(members):
-        member.kill()
-        proof = prove_two_histories(first, others[-1]) if number == 0 and not have_logs else b""
-        member.__class__ = OrganizationProcess
-        member.start()
-        assert member.wait_until_ready()["ready"]
-        member.run_command("node", "status", "--until", "all", "--within", "60")
-        if number == 0:
-            read_an_indexed_version(first, others[-1])
-            if have_logs:
-                cosignature_response = AuditClient(
-                    NodeClient.of_home(first.home, "reader")
-                ).request_cosignatures()
-                assert cosignature_response["cosigned"] == [f"{others[-1].member}/node/n1"]
-            else:
-                assert_release_tolerates_logs(first, others[-1], proof)
-        # Old nodes ask new ones, and new ones old ones; each reads what the other has made.
-        for organization in (first, others[-1]):
-            response = organization.submit_step(
-                f"plain/after-{number}-{organization.member.partition('.')[0]}"
-            )
-            assert response.outcome == "execute", response.causes
-            organization.materialize_output(response)
-    (use,) = first.run_command("uses", "plain/before")["uses"]
-    assert (use["asset"], use["steps"]) == (f"{first.member}/plain/reader", 1)
+def share_table(writer: Organization, reader: Organization, days: int) -> str:
+    """Write and read a new version, each after a vote, and return the Comity version that the writer's step ran."""
+    version = writer.run_step("export.py", days).strip()
+    reader.run_step("receive.py", f"{writer.member}/partner_export")
+    received = pd.read_parquet(reader.folder / "data/received.parquet")
+    assert received.to_dict("list") == {"ward": ["north"], "days": [days]}
+    return version
 
 
-def set_genesis_edition(edition: Edition, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Draft each genesis as the release does whose newest edition this is."""
-    monkeypatch.setattr(
-        "comity.node.coalition.epoch_signing.compute_engine_id", lambda _: compute_engine_id(edition)
-    )
-    monkeypatch.setattr(
-        "comity.node.coalition.epoch_signing.compute_vectors_digest",
-        lambda _: compute_vectors_digest(edition),
-    )
+def upgrade_edition(proposer: Organization, *others: Organization) -> None:
+    draft = proposer.folder / "next.toml"
+    proposer.run_command("coalition", "upgrade", *STUDY, "--out", draft)
+    for organization in others:
+        organization.run_command("coalition", "sign", draft, "--yes")
+    for organization in (proposer, *others):
+        organization.run_command("coalition", "join", draft)
 
 
-def upgrade_edition(members: list[OrganizationProcess]) -> None:
-    first, *others = members
-    draft = first.home.parent / "next.toml"
-    first.run_command("coalition", "upgrade", "--out", draft)
-    for member in others:
-        run_comity("coalition", "sign", draft, "--yes", "--home", member.home)
-    for member in members:
-        member.run_command("coalition", "join", draft)
-
-
-@pytest.mark.parametrize(
-    ("released_source", "edition"),
-    [
-        (SECOND, Edition.SECOND),
-        (THIRD, Edition.THIRD),
-        (FOURTH, Edition.FOURTH),
-        (FIFTH, Edition.FIFTH),
-        (SIXTH, Edition.SIXTH),
-        (SEVENTH, Edition.SIXTH),
-        (EIGHTH, Edition.SIXTH),
-        (NINTH, Edition.SIXTH),
-    ],
-    indirect=["released_source"],
-)
-def test_members_of_a_later_release_upgrade_one_by_one(
-    released_source: Path, edition: Edition, monkeypatch: pytest.MonkeyPatch, *, thorough: bool
+def test_mixed_versions_create_a_coalition_share_and_upgrade_one_by_one(
+    organizations: list[Organization],
 ) -> None:
-    if edition < Edition.FOURTH and not thorough:
-        pytest.skip("other tests decide with an earlier release and with a later one: set COMITY_THOROUGH=1")
-    ReleasedOrganization.source = released_source
-    set_genesis_edition(edition, monkeypatch)
-    with run_organizations(kind=ReleasedOrganization, names=FOUR_MEMBERS[:2]) as members:
-        monkeypatch.undo()
-        upgrade_one_by_one(list(members.values()), have_logs=edition >= Edition.FOURTH)
-        if edition < max(Edition):
-            upgrade_edition(list(members.values()))
-        first = members[FOUR_MEMBERS[0]]
-        assert first.submit_step("plain/later", "plain/before").outcome == "execute"
+    institute, clinic, registry = organizations
 
+    # Only the institute has an address, so its node also relays between the other two.
+    institute.initialize(f"127.0.0.1:{find_free_ports(1)[0]}")
+    clinic.initialize("none")
+    registry.initialize("none")
+    create_coalition(institute, clinic, registry)
+    assert institute.read_engines() == (compute_engine_id(PREVIOUS_EDITION),)
+    for organization in organizations:
+        organization.wait_for_members()
 
-@pytest.mark.parametrize("released_source", [SECOND], indirect=True)
-def test_a_node_of_the_second_release_decides_with_a_home_of_several_coalitions(
-    released_source: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    ReleasedOrganization.source = released_source
-    set_genesis_edition(Edition.SECOND, monkeypatch)
-    with run_organizations(kind=ReleasedOrganization, names=FOUR_MEMBERS[:2]) as members:
-        monkeypatch.undo()
-        new, old = members.values()
-        new.kill()
-        new.__class__ = OrganizationProcess
-        site = new.home.parent / "site"
-        (site / "policy.toml").write_text(build_policy_toml({"*/inside": "internal"}))
-        (site / "policy.cedar").write_text(BASE)
-        files = (
-            "--taxonomy",
-            site / "taxonomy.toml",
-            "--policy",
-            site / "policy.toml",
-            "--out",
-            site / "own",
-        )
-        new.run_command("coalition", "new", "--name", "own", "--card", new.home / "card.toml", *files)
-        new.run_command("coalition", "join", site / "own")
-        new.start()
-        assert new.wait_until_ready()["ready"]
-        issue_command = (
-            "credential",
-            "issue",
-            "--subject",
-            "automation/steps",
-            "--kind",
-            "automation",
-            "--node-key",
-        )
-        for member, name in ((new, "own"), (new, "study"), (old, "study")):
-            member.run_command("node", "status", "--until", "all", "--within", "60", "--coalition", name)
-            member.run_command(*issue_command, "--class", "data-steward", "--coalition", name)
-        for member in (new, old):
-            response = member.submit_step("plain/shared")
-            assert (response.outcome, len(response.votes)) == ("execute", 2)
-            member.materialize_output(response)
-        assert new.submit_step("plain/read", f"{old.member}/plain/shared").outcome == "execute"
-        new.materialize_output(new.submit_step("inside"))
-        # The old node could not judge a crossing.
-        with pytest.raises(NodeError) as raised:
-            new.submit_step("plain/crossed", "inside")
-        assert "comity coalition upgrade" in raised.value.hint
+    # Tables travel in both directions between the versions.
+    clinic.run_command("share", "partner_export", "--to", institute.member)
+    institute.run_command("share", "partner_export", "--to", clinic.member)
+    assert share_table(clinic, institute, days=1) == PREVIOUS_VERSION
+    assert share_table(institute, clinic, days=2) == __version__
+    versions = {entry["member"]: entry["versions"] for entry in institute.wait_for_members()["members"]}
+    assert versions[clinic.member] == versions[registry.member] == [PREVIOUS_VERSION]
 
+    # The clinic upgrades its node before its steps, which keep writing and reading.
+    clinic.upgrade_node()
+    clinic.wait_for_members()
+    assert share_table(clinic, institute, days=3) == PREVIOUS_VERSION
+    share_table(institute, clinic, days=4)
 
-def test_members_upgrade_one_by_one_while_they_decide(
-    released_source: Path, monkeypatch: pytest.MonkeyPatch, *, thorough: bool
-) -> None:
-    ReleasedOrganization.source = released_source
-    set_genesis_edition(Edition.FIRST, monkeypatch)
-    with run_organizations(kind=ReleasedOrganization) as members:
-        monkeypatch.undo()
-        upgrade_one_by_one(list(members.values()))
-        first, *others = members.values()
-        client = NodeClient.of_home(first.home)
-        class_limit = EDITION_LIMITS[Edition.FIRST].classes
-        with pytest.raises(
-            NodeError, match=f"{class_limit + 8} assets at once, but the coalition's limit is {class_limit}"
-        ) as raised:
-            client.submit_step(build_large_request(class_limit + 8, "early"))
-        assert "comity coalition upgrade" in raised.value.hint
-        upgrade_edition([first, *others])
-        response = client.submit_step(build_large_request(class_limit + 8, "large"))
-        assert response.outcome == "execute", response
-        assert len(response.outputs) == class_limit + 8
-        make_from_partitions(first, 10_000 if thorough else 400)
-
-        # Decisions made with the release are judged again, by the rules of then.
-        bundle = first.home.parent / "before.bundle"
-        roots = first.home / "roots.toml"
-        first.run_command("lineage", "export", "plain/before", "--out", bundle)
-        assert run_comity("verify", bundle, "--roots", roots, "--json").json["level"] == "re-judged"
+    # After the last node, the coalition can switch to the newest edition.
+    clinic.step_source = ROOT / "src"
+    registry.upgrade_node()
+    registry.wait_for_members()
+    if PREVIOUS_EDITION < NEWEST_EDITION:
+        upgrade_edition(institute, clinic, registry)
+    assert clinic.read_engines() == (compute_engine_id(),)
+    assert share_table(clinic, institute, days=5) == __version__
+    for organization in organizations:
+        events = map(json.loads, (organization.folder / "node.log").read_text().splitlines())
+        assert [event for event in events if event["level"] == "error"] == []

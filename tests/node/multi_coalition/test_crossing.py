@@ -13,6 +13,7 @@ from comity.node.client import NodeError, OutputSpec, VerificationRequest, Withd
 from comity.node.client.governance_schemas import ReleaseRequest
 from comity.node.client.step_schemas import CheckRequest, ColumnAnnotationSpec
 from comity.protocol.decision_inputs.column_classes import compute_column_key
+from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.serialization.body_decoding import decode_body
 from study_coalitions import (
     EAST,
@@ -27,6 +28,7 @@ from study_coalitions import (
     build_asset_rule,
     build_policy_toml,
     create_clinic_and_institute,
+    use_founding_edition,
     wait_until_truthy,
 )
 
@@ -112,6 +114,16 @@ def test_classes_and_obligations_propagate_across_coalitions(study_harness: Stud
     ] == ["min_group_rows"]
 
 
+def test_coalition_on_second_edition_accepts_no_crossing(study_harness: StudyHarness) -> None:
+    with use_founding_edition(Edition.SECOND):
+        north, _ = create_clinic_and_institute(study_harness)
+    north.materialize("secret_patients")
+    with pytest.raises(NodeError) as raised:
+        north.step("released", "secret_patients")
+    assert raised.value.code == "crossing_not_possible"
+    assert "comity coalition upgrade" in raised.value.hint
+
+
 def test_rules_treat_cross_coalition_input_as_unconfirmed_claim(study_harness: StudyHarness) -> None:
     provenance_rule = build_asset_rule(
         "released", '@mode("refuse") @reason("own_word")', "context.input_tier_min >= 1"
@@ -184,7 +196,7 @@ def test_adoption_preserves_owners(study_harness: StudyHarness) -> None:
 def test_leaving_coalition_does_not_unlock_other_members_data(study_harness: StudyHarness) -> None:
     _, institute = create_institute_with_data(study_harness)
     institute.materialize("first", "pooled")
-    institute.comity("coalition", "leave", "--at-once", "--coalition", "study")
+    institute.comity("coalition", "leave", "--immediately", "--coalition", "study")
     for name in ("first", "pooled", RELEASED):
         with pytest.raises(NodeError, match="coalition study has members that own data"):
             institute.step("second", name)
@@ -250,7 +262,7 @@ def test_internal_version_is_not_copied_to_partners(study_harness: StudyHarness)
 
 def test_copy_to_former_partner_is_denied(study_harness: StudyHarness) -> None:
     north, _ = create_clinic_and_institute(study_harness)
-    north.comity("coalition", "leave", "--at-once", "--coalition", "study")
+    north.comity("coalition", "leave", "--immediately", "--coalition", "study")
     materialization = north.materialize("released")
     for member in (INSTITUTE, "*"):
         release_check = north.bridge.check_release(
