@@ -139,15 +139,23 @@ class _ProofRecords:
 def verify_pooled_proof(proof: PooledProof, roots: Roots, engines: Mapping[bytes, Edition]) -> PooledReport:
     """Verify the proof of a pooled query against trusted roots, and recompute its result.
 
+    The numbers in the comments are those of the checks in the specification.
+
     Raises:
         `DecodeError`: if the bundle or a site response is malformed.
         `VerificationError`: as for `verify_bundle`, or with the reason `pooling_wrong`.
     """
     report = verify_bundle(proof.bundle, roots, engines)
+
+    # 1. The proof is about exactly one query.
     records = _ProofRecords(proof.bundle)
     question = records.question
+
+    # 2 and 3. The result was permitted for this query, under the table definition that the query specifies.
     version, intent = records.find_version(question.member, POOLED)
     terms = records.find_terms_in_force(version.body)
+
+    # 4. The requester pooled the responses under the query's credential, and may query the table.
     _require(
         intent.credential == question.body.credential,
         "the site responses were pooled under a different credential",
@@ -156,6 +164,8 @@ def verify_pooled_proof(proof: PooledProof, roots: Roots, engines: Mapping[bytes
         question.member in (terms.askers or (question.member,)),
         f"the table definition does not allow queries from {question.member}",
     )
+
+    # 5. Each listed site was queried, and either responded or is missing.
     _require(
         {*proof.answers, *proof.missing} <= {*question.body.sites},
         "the proof lists a site that was not queried",
@@ -163,21 +173,31 @@ def verify_pooled_proof(proof: PooledProof, roots: Roots, engines: Mapping[bytes
     _require(
         proof.answers.keys().isdisjoint(proof.missing), "a site is listed as missing but also has a response"
     )
+
+    # 6. The responses in the proof are the inputs that the requester recorded.
     inputs = {records.find_version(site, SITE_RESPONSES)[0].id for site in proof.answers}
     _require(
         inputs == set(version.body.inputs), "the pooled result was derived from different site responses"
     )
+
+    # 5, continued. If the query fixes its sites, the proof accounts for all of them.
     omitted = tuple(sorted(set(question.body.sites).difference(proof.answers, proof.missing)))
     _require(
         not (omitted and question.body.fixed_sites),
         f"the proof omits {', '.join(omitted)}: every queried site must have a response or be listed as"
         " missing",
     )
+
+    # 6, continued. A quorum permitted the same inputs. The requester could have signed any list on its own.
     _require(
         inputs == set(records.find_permitted_inputs(version.body)),
         "the site responses in the proof differ from those covered by the result's permit",
     )
+
+    # 7 and 8. Each response is the one that its site signed, under an offer that allows the query.
     responses = {site: _verify_site_response(records, site, file) for site, file in proof.answers.items()}
+
+    # 9. Merging the responses again gives the recorded result.
     pooled = pool_responses(terms, responses, proof.missing)
     result_file = AggregatesFile(msgspec.json.encode(pooled), proof.salt)
     recorded_digest = version.body.content.digest
@@ -185,6 +205,8 @@ def verify_pooled_proof(proof: PooledProof, roots: Roots, engines: Mapping[bytes
         result_file.digest == recorded_digest,
         "the site responses do not reproduce the aggregates that the requester recorded",
     )
+
+    # The proof is valid. Build the report.
     if omitted:
         # An honest proof from release 0.5 or earlier can omit sites, but so can a tampered proof, so neither is
         # reported as exact.

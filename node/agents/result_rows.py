@@ -120,7 +120,7 @@ async def _build_table_preview(
             list_sharing_coalitions(core, get_version_record(core, record.header.subject[0]).body.asset)
         )
     )
-    if not any((runners.has_data, is_shared)):
+    if not (runners.has_data or is_shared):
         raise RequestRefusedError(
             "agents_off",
             "This node is not configured with the location of your tables.",

@@ -5,7 +5,7 @@ These functions run on the worker thread.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Final
 
@@ -48,95 +48,125 @@ def list_expiry_warnings(core: CoalitionCore, intent: str, worker: WorkerToken |
     `intent` is empty if the step has no intent.
     """
     now = core.clock.now()
+
+    # Collect what the step depends on: the worker's token, and the records in each coalition that decides on it.
     expiries: list[tuple[CoalitionCore, ExpiringItem]] = []
     if worker is not None and worker.trust is None:
         expiries.append((core, build_expiring_token_item(worker, core.identity.member)))
     if intent:
         for coalition_core, intent_id in list_linked_intents(core, bytes.fromhex(intent)):
-            expiries += (
-                (coalition_core, item) for item in _iter_expiring_dependencies(coalition_core, intent_id)
-            )
-            expiries += _iter_cross_coalition_expiries(coalition_core, intent_id)
-    due = (pair for pair in expiries if pair[1].is_due(now) and not pair[1].is_short_lived)
-    warnings = (_format_expiry_warning(*pair) for pair in sorted(due, key=lambda pair: pair[1].ends))
-    return list(dict.fromkeys(warnings))[:WARNINGS_MAX]
+            linked_intent = coalition_core.record_set.get(intent_id, Intent)
+            if linked_intent is None:
+                continue
+            dependencies = _iter_expiring_dependencies(coalition_core, linked_intent)
+            expiries.extend((coalition_core, item) for item in dependencies)
+            expiries.extend(_iter_cross_coalition_expiries(coalition_core, linked_intent))
+
+    # Warn once about each item that is due, starting with the one that expires first.
+    expiries.sort(key=lambda pair: pair[1].ends)
+    warnings: list[str] = []
+    for coalition_core, item in expiries:
+        if item.is_short_lived or not item.is_due(now):
+            continue
+        warning = _format_expiry_warning(coalition_core, item)
+        if warning not in warnings:
+            warnings.append(warning)
+    return warnings[:WARNINGS_MAX]
 
 
-def _iter_expiring_dependencies(core: CoalitionCore, intent_id: bytes) -> Iterator[ExpiringItem]:
-    intent = core.record_set.get(intent_id, Intent)
-    record_set = core.record_set
-    if intent is None:
-        return
+def _iter_expiring_dependencies(
+    core: CoalitionCore, intent: VerifiedRecord[Intent]
+) -> Iterator[ExpiringItem]:
+    """Yield the records that an intent needs in one coalition, and that expire soon without having been renewed."""
     needed = list(_iter_required_records(core, intent))
     soon = core.clock.now() + EXPIRY_WARNING_S
+
+    # A step that relies on a partner's policy also relies on that partner's consents.
     for record in needed:
         if has_body_type(record, OwnerPolicy) and record.member != core.identity.member:
             yield from iter_expiring_consents(core, record.member)
-    expiring = {record.id.hex(): record for record in needed if 0 < compute_expiry_time(core, record) <= soon}
+
+    # Find the needed records that expire soon.
+    expiring: dict[str, AnyRecord] = {}
+    for record in needed:
+        if 0 < compute_expiry_time(core, record) <= soon:
+            expiring[record.id.hex()] = record
     if not expiring:
         return
-    names = {compute_release_subject(group.asset): group.asset for group in intent.body.classes}
-    names |= {group.source: group.asset for group in intent.body.classes if group.source}
+
+    # Report those that no newer record replaces.
+    unrenewed = _find_unrenewed_items(core, intent, expiring)
+    yield from unrenewed
+
+    # A replaced credential still needs a warning if the step won't switch to the newer one automatically.
+    credential = expiring.get(intent.body.credential.hex())
+    if credential is None or any(item.id == credential.id.hex() for item in unrenewed):
+        return
+    if _is_credential_replaced_automatically(core, credential.id):
+        return
+    for item in find_expiring_items(core, [credential]):
+        yield replace(item, obstacle="its holder has a newer credential, which the step should use instead")
+
+
+def _find_unrenewed_items(
+    core: CoalitionCore, intent: VerifiedRecord[Intent], expiring: Mapping[str, AnyRecord]
+) -> list[ExpiringItem]:
+    """Return an item for each of the `expiring` records, which are keyed by hex ID, that has no renewal."""
+    # Observations refer to the intent's assets by subject.
+    assets_by_subject = {compute_release_subject(group.asset): group.asset for group in intent.body.classes}
+    for group in intent.body.classes:
+        if group.source:
+            assets_by_subject[group.source] = group.asset
+
     # A renewal has the same record kind, and the renewal of an observation also has the same subject.
     body_types = {type(record.body) for record in expiring.values()}
-    others: list[AnyRecord] = [
-        record
-        for body_type in EXPIRING_RECORD_TYPES
-        if body_type in body_types
-        for record in record_set.list_by_type(body_type)
-    ]
-    others += (
-        (record for subject in names for record in record_set.list_by_subject(subject))
-        if Observation in body_types
-        else ()
-    )
-    latest_items = [latest for latest in find_expiring_items(core, others, names) if latest.id in expiring]
-    yield from latest_items
-    credential_id = intent.body.credential
-    if (
-        credential_id.hex() not in expiring
-        or any(latest.id == credential_id.hex() for latest in latest_items)
-        or credential_id == get_default_credential_id(core)
-    ):
-        return
-    if not any(other.body.previous == credential_id for other in record_set.list_by_type(Credential)):
-        remedy = "its holder has a newer credential, which the step should use instead"
-        yield from (
-            replace(latest, obstacle=remedy)
-            for latest in find_expiring_items(core, [expiring[credential_id.hex()]])
-        )
+    candidates: list[AnyRecord] = []
+    for body_type in EXPIRING_RECORD_TYPES:
+        if body_type in body_types:
+            candidates.extend(core.record_set.list_by_type(body_type))
+    if Observation in body_types:
+        for subject in assets_by_subject:
+            candidates.extend(core.record_set.list_by_subject(subject))
+
+    # The search returns only the latest of a record and its renewals.
+    latest_items = find_expiring_items(core, candidates, assets_by_subject)
+    return [item for item in latest_items if item.id in expiring]
+
+
+def _is_credential_replaced_automatically(core: CoalitionCore, credential_id: bytes) -> bool:
+    """Check whether a credential is the node's default for steps, or has a renewal that refers to it."""
+    if credential_id == get_default_credential_id(core):
+        return True
+    return any(other.body.previous == credential_id for other in core.record_set.list_by_type(Credential))
 
 
 def _iter_cross_coalition_expiries(
-    core: CoalitionCore, intent_id: bytes
+    core: CoalitionCore, intent: VerifiedRecord[Intent]
 ) -> Iterator[tuple[CoalitionCore, ExpiringItem]]:
     """Yield the soon-to-expire authorizations that an intent needs for its inputs from other coalitions.
 
-    There are two kinds: this coalition's recognition of another coalition, and an owner's transition that allows the
-    transfer. Each is paired with the `CoalitionCore` of the coalition that it belongs to.
+    Each is paired with the `CoalitionCore` of the coalition that it belongs to.
     """
-    intent = core.record_set.get(intent_id, Intent)
-    assets = (
-        {group.asset for group in intent.body.classes if group.crossings}
-        if intent is not None
-        else set[str]()
-    )
+    assets = {group.asset for group in intent.body.classes if group.crossings}
     if not assets:
         return
-    yield from ((core, item) for item in iter_expiring_recognitions(core))
+
+    # This coalition's recognitions of other coalitions.
+    for item in iter_expiring_recognitions(core):
+        yield core, item
+
+    # The owners' transitions, in the other coalitions, that allow the transfer into one of the assets.
     for other in core.coalitions.list_other_cores(core):
-        inbound = (
-            record for record in other.record_set.list_by_type(Transition) if record.body.to == core.coalition
-        )
-        covering = [
-            record for record in inbound if any(matches_pattern(record.body.asset, asset) for asset in assets)
-        ]
-        # The step is running, so it can't depend on a transition that has already expired.
-        yield from (
-            (other, latest)
-            for latest in find_expiring_items(other, covering)
-            if latest.ends > core.clock.now()
-        )
+        transitions: list[AnyRecord] = []
+        for record in other.record_set.list_by_type(Transition):
+            if record.body.to != core.coalition:
+                continue
+            if any(matches_pattern(record.body.asset, asset) for asset in assets):
+                transitions.append(record)
+        for item in find_expiring_items(other, transitions):
+            # The step is running, so it can't depend on a transition that has already expired.
+            if item.ends > core.clock.now():
+                yield other, item
 
 
 def _iter_required_records(core: CoalitionCore, intent: VerifiedRecord[Intent]) -> Iterator[AnyRecord]:
@@ -152,8 +182,11 @@ def _iter_required_records(core: CoalitionCore, intent: VerifiedRecord[Intent]) 
     record_set = core.record_set
     tracked = core.requester.peek(intent.id)
     yield from get_credential_chain(intent.body.credential, record_set)
-    dependency_ids = tracked.ask.body.relied if tracked is not None and tracked.ask is not None else ()
-    yield from filter(None, map(record_set.peek, dependency_ids))
+    if tracked is not None and tracked.ask is not None:
+        for record_id in tracked.ask.body.relied:
+            record = record_set.peek(record_id)
+            if record is not None:
+                yield record
     for nodes in get_node_certificates_by_member(record_set, core.clock.now()).values():
         yield from nodes.values()
     yield from list_expired_certificates(record_set, core.clock.now())
@@ -174,9 +207,7 @@ def _format_expiry_warning(core: CoalitionCore, item: ExpiringItem) -> str:
             " `comity renew`."
         )
     command = format_renewal_command(item, NodeDirectory(core.home) if core.home is not None else None)
-    remedy = (
-        f"Ask the node's operator to run `{command}`"
-        if command
-        else f"Comity cannot renew it: {item.obstacle}"
-    )
-    return f"This step depends on a renewal{where}: {message}. {remedy}."
+    problem = f"This step depends on a renewal{where}: {message}."
+    if not command:
+        return f"{problem} Comity cannot renew it: {item.obstacle}."
+    return f"{problem} Ask the node's operator to run `{command}`."

@@ -27,7 +27,7 @@ def build_result_routes(
         await require_in_coalition(parse_record_id(version).hex())
         details = await service.call(get_result_for_web_ui, service.core, version, key)
         role = request.scope["state"]["session"].role
-        can_show = any((runners.has_data, details["is_answer"], details["is_shared"]))
+        can_show = runners.has_data or details["is_answer"] or details["is_shared"]
         return build_json_response(details | {"role": role, "setup": "" if can_show else SETUP_HINT})
 
     @router.post("/looks")

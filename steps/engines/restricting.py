@@ -123,7 +123,7 @@ def restrict_query(
     enum_columns = engine.get_enum_replacement_types(rows) if withheld or permitted.obligations else {}
     pseudonyms = [change for change in changes if change.code == PSEUDONYM] if replaces else []
     is_joined = engine.computes_via_join and any(change.code != FIXED for change in changes)
-    is_read_again = any((groups, conditions, is_joined))
+    is_read_again = bool(groups or conditions or is_joined)
     is_staged = bool(pseudonyms) and not is_read_again
     originals = {change: generate_temp_name() if is_staged else change.column for change in pseudonyms}
     if is_read_again or is_staged:

@@ -276,13 +276,13 @@ def _suggest_code_mapping(column: Column, cells: Any, typed: Any, mapping: Mappi
         )
         return f"`--value {' --value '.join(islice(options, _SHOWN_NAMES))}`"
 
-    if all((not is_mapped, [code + shift for code in codes] == listed)):
+    if not is_mapped and [code + shift for code in codes] == listed:
         shifted = {spelling: code + shift for spelling, code in codes_by_spelling.items()}
         return (
             "map all of your codes. If they have the same meanings in the same order,"
             f" add {format_value_options(shifted)}"
         )
-    if any((is_mapped, set(listed) <= set(codes))):
+    if is_mapped or set(listed) <= set(codes):
         unlisted_codes = [spelling for spelling, code in codes_by_spelling.items() if code not in listed]
         return (
             f"map them with {format_value_options(dict.fromkeys(unlisted_codes, 'THEIRS'))}."

@@ -273,7 +273,7 @@ def _propose_column(proposed: ProposedTable, name: str, pairs: Any, column_type:
         return
     values = sorted(persons_per_value["value"].to_pylist())
     is_common = pc.min(persons_per_value["person_count_distinct"]).as_py() >= GROUP_SIZE_MIN
-    if all((column_type == "text", is_common)):
+    if column_type == "text" and is_common:
         proposed.keys[name] = f"[{', '.join(map(quote_toml_string, values))}]"
     if not is_whole:
         return
@@ -298,7 +298,7 @@ def _infer_column_roles(name: str, column_type: str, distinct: int, *, is_whole:
         return True, False
     if distinct <= _TWO_VALUES:
         return True, False
-    if all((is_whole, distinct <= LISTED_VALUES_MAX)):
+    if is_whole and distinct <= LISTED_VALUES_MAX:
         return True, True
     if _is_identifier(name):
         return True, False

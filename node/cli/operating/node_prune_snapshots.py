@@ -110,7 +110,7 @@ def prune_snapshots(at: CommonOptions, name: str, catalog: str, asset: str, *, y
     print_output(
         value, at.as_json, lambda out: _print_prune_result(out, value, asset, has_history=has_history)
     )
-    if any((findings, elsewhere, is_recorded is False)):
+    if findings or elsewhere or is_recorded is False:
         raise typer.Exit(NEGATIVE)
 
 

@@ -175,7 +175,7 @@ def pool(
     # Arrow imports NumPy, whose idle OpenBLAS threads would otherwise busy-wait.
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     client = _create_client(at)
-    if tables or not any((sql, describe, by, columns)):
+    if tables or not (sql or describe or by or columns):
         offered = pool_client.list_offered_tables(client)
         print_output(
             msgspec.to_builtins(offered), at.as_json, lambda console: _print_offered_tables(console, offered)

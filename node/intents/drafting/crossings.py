@@ -7,6 +7,17 @@ it controls everything that one coalition learns about the others. If a coalitio
 coalition learns only the version's governance state (owners, classes, and restrictions). It doesn't learn the version's
 name, content, or lineage.
 
+The work has four stages:
+
+1. Describe each input version that a coalition has no record of, and group equal descriptions into batches.
+2. Check that the data's owners consent to the transfer, and that sealed data stays sealed.
+3. Turn each batch into a *crossing*, the entry that stands for those versions in the coalition's intent.
+4. Predict the state of each output that another output reads across a coalition boundary. Such an output has no version
+   yet, so the prediction serves as its batch, and the stages repeat until no prediction changes.
+
+A *voucher* is the source coalition's signed statement of a version's state. Voters can't verify a crossing without
+one.
+
 Spec: docs/spec/crossing.md section 2.
 """
 
@@ -121,6 +132,7 @@ def build_coalition_requests(
     values = {field.name: getattr(step.request, field.name) for field in fields(StepRequest)}
     full_request = replace(CoalitionStepRequest(**values), purpose=purpose, purpose_known=is_known)
     planner = _CrossingPlanner(step, purpose)
+    # Each round carries the predicted outputs across one more coalition boundary.
     for _ in range(ROUNDS_MAX):
         requests = {core: planner.build_coalition_request(core, full_request) for core in step.deciders}
         if not planner.update_predicted_outputs(requests, defaults):
@@ -132,6 +144,8 @@ def build_coalition_requests(
 
 
 class _CrossingPlanner:
+    """Builds each coalition's part of one step, and remembers what it has described and checked between rounds."""
+
     def __init__(self, step: StepCoalitionPlan, purpose: str) -> None:
         self._step = step
         self._purpose = purpose
@@ -143,34 +157,52 @@ class _CrossingPlanner:
     def build_coalition_request(
         self, core: CoalitionCore, full_request: CoalitionStepRequest
     ) -> CoalitionStepRequest:
+        """Build the part of the step that the coalition `core` decides on."""
+        # The coalition sees only its own outputs, and those of their inputs that it can verify.
         outputs = {asset: output for asset, output in self._step.outputs.items() if core in output.deciders}
-        input_assets = sorted({name for output in outputs.values() for name in output.inputs})
-        inputs = [entry for name in input_assets for entry in self._list_same_coalition_inputs(core, name)]
-        output_specs = [output_spec for output in outputs.values() for output_spec in output.specs]
+        output_specs: list[OutputSpec] = []
+        input_assets: set[str] = set()
+        for output in outputs.values():
+            output_specs.extend(output.specs)
+            input_assets.update(output.inputs)
+        inputs: list[InputSpec] = []
+        for name in sorted(input_assets):
+            inputs.extend(self._list_same_coalition_inputs(core, name))
+
         crossings: dict[str, tuple[Crossing, ...]] = {}
         crossed: dict[bytes, tuple[VersionSlot, ...]] = {}
         vouchable: set[bytes] = set()
         for asset, output in outputs.items():
-            data: list[_VersionBatch] = []
+            # Collect the output's data from other coalitions: stored versions, and other outputs of this step.
+            batches: list[_VersionBatch] = []
             for name in sorted(output.inputs):
-                data.extend(self._list_cross_coalition_batches(core, name, asset))
-            data += [self._parents[n] for n in sorted(output.parents - outputs.keys()) if n in self._parents]
-            if data:
-                _require_owner_consent(core, asset, self._purpose, data)
-                _require_output_sealed(core, asset, data)
-                by_origin = {_compute_origin_id(core, batch): batch for batch in data}
-                copies = (
-                    copy for copy in get_applicable_column_copies(core, full_request) if copy.asset == asset
-                )
-                notes = add_copy_sources_to_annotations(
-                    require_governance(core), output.specs[0].column_notes, copies
-                )
-                crossings[asset] = tuple(
-                    _build_crossing(core, origin, by_origin[origin], output.specs, notes)
-                    for origin in sorted(by_origin)
-                )
-                crossed |= {origin: batch.slots for origin, batch in by_origin.items()}
-                vouchable.update(_iter_vouchable_entries(core, asset, self._purpose, data))
+                batches.extend(self._list_cross_coalition_batches(core, name, asset))
+            foreign_parents = sorted(output.parents - outputs.keys())
+            batches.extend(self._parents[name] for name in foreign_parents if name in self._parents)
+            if not batches:
+                continue
+
+            # Refuse before the coalition learns anything about that data.
+            _require_transfer_supported(core, asset, batches)
+            _require_owner_consent(core, asset, self._purpose, batches)
+            _require_output_sealed(core, asset, batches)
+
+            # Describe each batch under an opaque ID. Only this node keeps the versions behind the ID.
+            by_origin = {_compute_origin_id(core, batch): batch for batch in batches}
+            copies = [
+                copy for copy in get_applicable_column_copies(core, full_request) if copy.asset == asset
+            ]
+            notes = add_copy_sources_to_annotations(
+                require_governance(core), output.specs[0].column_notes, copies
+            )
+            crossings[asset] = tuple(
+                _build_crossing(core, origin, by_origin[origin], output.specs, notes)
+                for origin in sorted(by_origin)
+            )
+            for origin, batch in by_origin.items():
+                crossed[origin] = batch.slots
+            vouchable.update(_iter_vouchable_entries(core, asset, self._purpose, batches))
+
         is_whole = len(outputs) == len(self._step.outputs)
         return replace(
             full_request,
@@ -187,13 +219,15 @@ class _CrossingPlanner:
         slots = self._step.inputs[asset]
         if _is_governed_partner_asset(core, asset):
             return [entry for entry, _ in slots]
-        # A partition that was never materialized doesn't count as missing if other partitions were materialized.
         has_versions = bool(self._step.list_input_versions(asset))
-        return [
-            entry
-            for entry, version in slots
-            if (core in version.records if version is not None else not (has_versions and entry.partition))
-        ]
+        inputs: list[InputSpec] = []
+        for entry, version in slots:
+            # A partition that was never materialized doesn't count as missing if other partitions were materialized.
+            if version is None and has_versions and entry.partition:
+                continue
+            if version is None or core in version.records:
+                inputs.append(entry)
+        return inputs
 
     def _list_cross_coalition_batches(
         self, core: CoalitionCore, asset: str, output: str
@@ -210,16 +244,7 @@ class _CrossingPlanner:
         for version in versions:
             self._require_valid_input(version, output)
         if (core, asset) not in self._inputs:
-            equivalent: dict[bytes, list[_VersionBatch]] = {}
-            recognized = list_recognized_source_cores(core)
-            for data in (_build_version_batch(version, core, recognized) for version in versions):
-                classes = sorted((name, sorted(keys)) for name, keys in data.columns.items())
-                equivalent.setdefault(
-                    encode([data.state, classes, data.is_tainted, data.vouched or 0]), []
-                ).append(data)
-            self._inputs[core, asset] = [
-                batch for group in equivalent.values() for batch in _merge_equivalent_batches(group)
-            ]
+            self._inputs[core, asset] = _group_versions_into_batches(core, versions)
         return self._inputs[core, asset]
 
     def _require_valid_input(self, version: InputVersion, output: str) -> None:
@@ -246,25 +271,35 @@ class _CrossingPlanner:
         The prediction uses the same evaluation as the coalitions that will vote on each output. Return whether any
         prediction changed since the previous call.
         """
+        # Find the outputs that are read by an output with an additional deciding coalition.
         outputs = self._step.outputs
-        edges = ((child, parent) for child in outputs.values() for parent in child.parents)
-        crossing = {parent for child, parent in edges if not child.deciders <= outputs[parent].deciders}
-        by_asset: dict[str, list[_VersionBatch]] = {}
+        crossing_assets: set[str] = set()
+        for child in outputs.values():
+            for parent in child.parents:
+                if not child.deciders <= outputs[parent].deciders:
+                    crossing_assets.add(parent)
+
+        # Evaluate the step in each coalition that decides on one of them.
+        predictions: dict[str, list[_VersionBatch]] = {}
         for core, request in requests.items():
-            if any(core in outputs[name].deciders for name in crossing):
-                for asset, data in _predict_output_states(
-                    core, request, get_coalition_defaults(core, defaults)
-                ):
-                    by_asset.setdefault(asset, []).append(data)
+            if not any(core in outputs[name].deciders for name in crossing_assets):
+                continue
+            for asset, batch in _predict_output_states(core, request, get_coalition_defaults(core, defaults)):
+                predictions.setdefault(asset, []).append(batch)
+
+        # Merge the coalitions' predictions for each output.
         before = self._parents
-        self._parents = {n: _merge_across_coalitions(by_asset[n]) for n in crossing & by_asset.keys()}
+        self._parents = {}
+        for asset in crossing_assets & predictions.keys():
+            self._parents[asset] = _merge_across_coalitions(predictions[asset])
         return self._parents != before
 
 
 def _require_lineage(core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]) -> None:
-    if (
-        unmet := next(iter_unmet_conditions(AccessRequest("read", core, [(core, version)])), None)
-    ) is not None:
+    """Refuse the step if a version fails the access checks for a read, for example because it was invalidated."""
+    request = AccessRequest("read", core, [(core, version)])
+    unmet = next(iter_unmet_conditions(request), None)
+    if unmet is not None:
         hint = unmet.hint or f"For details, run: comity why {quote_for_shell(version.body.asset)}"
         raise RequestRefusedError(unmet.cause.code, unmet.cause.describe(), unmet.status, hint)
 
@@ -278,13 +313,36 @@ def _is_governed_partner_asset(core: CoalitionCore, asset: str) -> bool:
     return is_partner_asset and require_governance(core).is_governed(asset)
 
 
+def _group_versions_into_batches(
+    core: CoalitionCore, versions: Sequence[InputVersion]
+) -> list[_VersionBatch]:
+    """Describe versions for the coalition `core`, and merge those whose descriptions are equal."""
+    recognized = list_recognized_source_cores(core)
+    by_description: dict[bytes, list[_VersionBatch]] = {}
+    for version in versions:
+        batch = _build_version_batch(version, core, recognized)
+        classes = sorted((name, sorted(keys)) for name, keys in batch.columns.items())
+        description = encode([batch.state, classes, batch.is_tainted, batch.vouched or 0])
+        by_description.setdefault(description, []).append(batch)
+
+    batches: list[_VersionBatch] = []
+    for equivalent in by_description.values():
+        batches.extend(_merge_equivalent_batches(equivalent))
+    return batches
+
+
 def _merge_equivalent_batches(equivalent: list[_VersionBatch]) -> Iterator[_VersionBatch]:
     """Merge equivalent versions into one batch, or into several if a single voucher cannot cover them all."""
     batch_size = VOUCHER_VERSIONS_MAX if equivalent[0].vouched else len(equivalent)
     equivalent = sorted(equivalent, key=lambda batch: batch.slots)
-    for chunk in (equivalent[at : at + batch_size] for at in range(0, len(equivalent), batch_size)):
-        versions = tuple(sorted(i for batch in chunk for i in batch.versions))
-        yield replace(chunk[0], slots=tuple(batch.slots[0] for batch in chunk), versions=versions)
+    for start in range(0, len(equivalent), batch_size):
+        chunk = equivalent[start : start + batch_size]
+        slots: list[VersionSlot] = []
+        versions: list[bytes] = []
+        for batch in chunk:
+            slots.append(batch.slots[0])
+            versions.extend(batch.versions)
+        yield replace(chunk[0], slots=tuple(slots), versions=tuple(sorted(versions)))
 
 
 def _build_version_batch(
@@ -298,42 +356,45 @@ def _build_version_batch(
         recognized: The coalitions whose vouchers the receiving coalition accepts. The voucher will come from the first
             one that has a record of the version.
     """
-    batches: list[_VersionBatch] = []
     source_core = next((core for core in recognized if core in version.records), None)
+
+    # Describe the version as each coalition has recorded it.
+    descriptions: list[_VersionBatch] = []
     vouched = None
     for core, state in version.get_governance_states().items():
         record = version.records[core]
-        lineage, _ = collect_lineage((record.id,), core.record_set.get)
-        is_contested = bool(core.record_set.list_adverse_records({record.id}))
-        findings = get_version_findings(core.record_set, record, core.clock.now()) if is_contested else None
         governance = require_governance(core)
         source = VerifiedInput(record, state)
-        classified = collect_input_column_classes(governance, [source], lineage)
-        data = _VersionBatch(
-            (version.slot,),
-            state,
-            _group_column_keys_by_class(classified),
-            findings is not None and findings.tainted,
-        )
+        lineage, _ = collect_lineage((record.id,), core.record_set.get)
+        columns = _group_column_keys_by_class(collect_input_column_classes(governance, [source], lineage))
+        description = _VersionBatch((version.slot,), state, columns, _is_tainted(core, record))
         if core is source_core:
             vouched = VouchedState(core.coalition, build_vouched_state(core.record_set, governance, source))
             # `_build_crossing` transfers the column classes as the voucher states them. The owners must consent under
             # their own names.
             translated_classes = _translate_vouched_state(target_core, vouched).data_classes
-            data = replace(
-                data, state=msgspec.structs.replace(state, data_classes=translated_classes), columns={}
-            )
-        batches.append(data)
-    data = replace(
-        _merge_across_coalitions(batches),
-        vouched=vouched,
-        versions=(version.records[source_core].id,) if source_core else (),
-    )
-    owners = {
-        *version.map_owners_to_coalitions(),
-        *({next(iter(version.records)).identity.member} & set(data.state.owners)),
-    }
-    return replace(data, state=msgspec.structs.replace(data.state, owners=tuple(sorted(owners))))
+            translated_state = msgspec.structs.replace(state, data_classes=translated_classes)
+            description = replace(description, state=translated_state, columns={})
+        descriptions.append(description)
+
+    # Merge the descriptions, and attach what a voucher has to cover.
+    batch = _merge_across_coalitions(descriptions)
+    if source_core is not None:
+        batch = replace(batch, vouched=vouched, versions=(version.records[source_core].id,))
+
+    # List the owners whose consent counts, and this organization if it is an owner.
+    owners = set(version.map_owners_to_coalitions())
+    own_member = next(iter(version.records)).identity.member
+    if own_member in batch.state.owners:
+        owners.add(own_member)
+    return replace(batch, state=msgspec.structs.replace(batch.state, owners=tuple(sorted(owners))))
+
+
+def _is_tainted(core: CoalitionCore, record: VerifiedRecord[MaterializationRecord]) -> bool:
+    if not core.record_set.list_adverse_records({record.id}):
+        return False
+    findings = get_version_findings(core.record_set, record, core.clock.now())
+    return findings is not None and findings.tainted
 
 
 def _translate_vouched_state(core: CoalitionCore, vouched: VouchedState) -> GovernanceState:
@@ -355,17 +416,18 @@ def _iter_vouchable_entries(
     `core.voucher_state`.
     """
     for batch in data:
+        if batch.vouched is None:
+            continue
         for source_core in core.coalitions.list_other_cores(core):
-            if batch.vouched is not None and source_core.coalition == batch.vouched.coalition:
-                crossing = VoucherCandidate(batch.versions, batch.vouched.state, asset, purpose)
-                if (
-                    objection := _create_voucher_checker(source_core).find_objection(crossing, core.coalition)
-                ) is None:
-                    yield crossing.compute_entry_digest(core.coalition)
-                else:
-                    core.voucher_state.set_missing_reason(
-                        crossing.compute_entry_digest(core.coalition), objection.cause
-                    )
+            if source_core.coalition != batch.vouched.coalition:
+                continue
+            candidate = VoucherCandidate(batch.versions, batch.vouched.state, asset, purpose)
+            objection = _create_voucher_checker(source_core).find_objection(candidate, core.coalition)
+            entry = candidate.compute_entry_digest(core.coalition)
+            if objection is None:
+                yield entry
+            else:
+                core.voucher_state.set_missing_reason(entry, objection.cause)
 
 
 def _predict_output_states(
@@ -375,27 +437,28 @@ def _predict_output_states(
 
     The prediction assumes that the step gets all required approvals.
     """
+    # Evaluate the draft as the voters would. If it has to wait for anything, evaluate it again as if that had arrived.
     context = build_draft_evaluation_context(core, draft_intent(core, request, defaults))
     evaluation = evaluate_vote_request(context)
-    if not isinstance(evaluation, EvaluationFault) and any(
-        group_evaluation.outcome.needs for group_evaluation in evaluation.classes
-    ):
-        needs = merge_reasons(*(group_evaluation.outcome.needs for group_evaluation in evaluation.classes))
-        evaluation = evaluate_vote_request(replace(context, assumed_needs=assume_needs_met(needs)))
+    if not isinstance(evaluation, EvaluationFault):
+        needs_by_group = [group_evaluation.outcome.needs for group_evaluation in evaluation.classes]
+        if any(needs_by_group):
+            assumed_needs = assume_needs_met(merge_reasons(*needs_by_group))
+            evaluation = evaluate_vote_request(replace(context, assumed_needs=assumed_needs))
     if isinstance(evaluation, EvaluationFault):
         raise RequestRefusedError(
             "crossing_not_possible",
             f"The coalition {core.name} cannot evaluate the step ({evaluation.code}).",
             503,
         )
+
+    # Describe each output as it would be under the resulting permit.
     for group, group_evaluation in zip(context.intent.body.classes, evaluation.classes, strict=True):
+        state = add_obligations_to_state(group_evaluation.state, group_evaluation.outcome.obligations)
         # Reset the weight, because it changes over time and an identical step must be able to find its earlier intent.
-        state = msgspec.structs.replace(
-            add_obligations_to_state(group_evaluation.state, group_evaluation.outcome.obligations), weight=0
-        )
-        classified = collect_input_column_classes(
-            context.governance, [ParentOutput(group.asset, group_evaluation.outcome, state, marked=False)], {}
-        )
+        state = msgspec.structs.replace(state, weight=0)
+        parent = ParentOutput(group.asset, group_evaluation.outcome, state, marked=False)
+        classified = collect_input_column_classes(context.governance, [parent], {})
         slots = tuple(
             (context.intent.member, group.asset, item.partition, item.generation) for item in group.items
         )
@@ -412,16 +475,29 @@ def _group_column_keys_by_class(classified: ColumnsByLabel) -> dict[str, frozens
 
 def _merge_across_coalitions(parts: Sequence[_VersionBatch]) -> _VersionBatch:
     """Merge several coalitions' descriptions of the same data, preserving every owner, class, and restriction."""
+    owners: set[str] = set()
+    data_classes: set[str] = set()
+    slots: set[VersionSlot] = set()
+    columns: dict[str, frozenset[bytes]] = {}
+    for part in parts:
+        owners.update(part.state.owners)
+        data_classes.update(part.state.data_classes)
+        slots.update(part.slots)
+        for name, keys in part.columns.items():
+            columns[name] = columns.get(name, frozenset[bytes]()) | keys
+
     states = [part.state for part in parts]
     state = GovernanceState(
         tier=max(state.tier for state in states),
         realm=states[0].realm,
-        owners=tuple(sorted({name for state in states for name in state.owners})),
+        owners=tuple(sorted(owners)),
         purpose=states[0].purpose,
         weight=min(state.weight for state in states),
-        data_classes=tuple(sorted({name for state in states for name in state.data_classes})),
+        data_classes=tuple(sorted(data_classes)),
         restrictions=merge_reasons(*(state.restrictions for state in states)),
     )
+
+    # The merged state has to fit in an intent, and nothing may be left out of it.
     if (
         len(state.owners) > OWNERS_MAX
         or max(len(state.data_classes), len(state.restrictions)) > STATE_ENTRIES_MAX
@@ -431,14 +507,7 @@ def _merge_across_coalitions(parts: Sequence[_VersionBatch]) -> _VersionBatch:
             " coalitions."
         )
         raise RequestRefusedError("crossing_not_possible", message, 422)
-    names = {name for part in parts for name in part.columns}
-    columns = {name: _merge_column_keys(parts, name) for name in names}
-    slots = tuple(sorted({slot for part in parts for slot in part.slots}))
-    return _VersionBatch(slots, state, columns, any(part.is_tainted for part in parts))
-
-
-def _merge_column_keys(parts: Sequence[_VersionBatch], name: str) -> frozenset[bytes]:
-    return frozenset(key for part in parts for key in part.columns.get(name, ()))
+    return _VersionBatch(tuple(sorted(slots)), state, columns, any(part.is_tainted for part in parts))
 
 
 def _compute_origin_id(core: CoalitionCore, data: _VersionBatch) -> bytes:
@@ -468,9 +537,10 @@ def _build_crossing(
     """
     governance = require_governance(core)
     declared = collect_output_columns(core, output_specs)
-    classified: ColumnsByLabel = defaultdict(set)
     state = data.state
-    vouched_keys = dict[str, frozenset[bytes]]()
+
+    # With a voucher, use the owners and column classes that this coalition derives from the voucher.
+    vouched_keys: dict[str, frozenset[bytes]] = {}
     if data.vouched is not None:
         translated_state = _translate_vouched_state(core, data.vouched)
         owners = set(state.owners).difference(data.vouched.state.owners).union(translated_state.owners)
@@ -478,19 +548,17 @@ def _build_crossing(
         vouched_keys = _group_column_keys_by_class(
             unpack_column_classes(governance, translated_state.column_classes)
         )
+
+    # Disclose the classes of the columns that can reach the output.
+    classified: ColumnsByLabel = defaultdict(set)
     for name in data.columns.keys() | vouched_keys.keys():
-        keys = data.columns.get(name, frozenset[bytes]()).union(vouched_keys.get(name, ()))
-        classified[name, ""] = (
-            set(keys) if declared is None else {ALL_COLUMNS_KEY, *map(compute_column_key, declared)} & keys
-        )
-        classified[name, ""].update(vouched_keys.get(name, ()))
-        for note in notes:
-            source_keys = {
-                key for source in note.sources for key in compute_matching_keys(escape_column_name(source))
-            }
-            if keys and (ALL_COLUMNS in note.sources or not keys.isdisjoint(source_keys)):
-                classified[name, ""].add(compute_column_key(escape_column_name(note.name)))
+        in_voucher = vouched_keys.get(name, frozenset[bytes]())
+        keys = data.columns.get(name, frozenset[bytes]()) | in_voucher
+        classified[name, ""] = _select_output_column_keys(keys, declared, notes) | in_voucher
     state = msgspec.structs.replace(state, column_classes=pack_column_classes(governance, classified))
+
+    # Partners never learn the weight. They learn the name only if this organization writes the asset and
+    # their policy covers it.
     if not core.is_sole_member:
         state = msgspec.structs.replace(state, weight=0)
     asset = data.slots[0][1]
@@ -501,14 +569,27 @@ def _build_crossing(
     return Crossing(origin, state, asset if is_named else None, data.is_tainted, data.vouched)
 
 
-def _require_owner_consent(
-    core: CoalitionCore, asset: str, purpose: str, data: Sequence[_VersionBatch]
-) -> None:
-    """Check that a step may bring data from other coalitions into this coalition.
+def _select_output_column_keys(
+    keys: frozenset[bytes], declared: Iterable[str] | None, notes: Sequence[ColumnAnnotationSpec]
+) -> set[bytes]:
+    """Return the keys of the output's columns that inherit a class, given the `keys` that have it in the input."""
+    # A column inherits the class by name. An output that declares no columns could contain any of them.
+    selected = set(keys)
+    if declared is not None:
+        selected &= {ALL_COLUMNS_KEY, *map(compute_column_key, declared)}
 
-    This coalition's protocol version must support such transfers. In addition, every owner of the data who isn't a
-    member of this coalition must consent.
-    """
+    # A column also inherits the class from the columns that it is derived from.
+    for note in notes:
+        source_keys: set[bytes] = set()
+        for source in note.sources:
+            source_keys.update(compute_matching_keys(escape_column_name(source)))
+        if keys and (ALL_COLUMNS in note.sources or not keys.isdisjoint(source_keys)):
+            selected.add(compute_column_key(escape_column_name(note.name)))
+    return selected
+
+
+def _require_transfer_supported(core: CoalitionCore, asset: str, data: Sequence[_VersionBatch]) -> None:
+    """Check that this coalition's edition can evaluate data from other coalitions, and that data's restrictions."""
     if core.record_set.edition < Edition.THIRD:
         raise RequestRefusedError(
             "crossing_not_possible",
@@ -519,30 +600,43 @@ def _require_owner_consent(
         )
     if any(_has_grace_period(batch.state) for batch in data):
         require_withdrawal_period_support(core)
-    outside = {owner for batch in data for owner in batch.state.owners} - core.record_set.epoch.members.keys()
+
+
+def _require_owner_consent(
+    core: CoalitionCore, asset: str, purpose: str, data: Sequence[_VersionBatch]
+) -> None:
+    """Check that every owner of the data who isn't a member of this coalition consents to the transfer."""
+    # A coalition with one member shows the data to nobody new.
+    if core.is_sole_member:
+        return
+
+    # An owner consents with a transition. The owners behind a placeholder consent through vouchers.
+    owners: set[str] = set()
+    for batch in data:
+        owners.update(batch.state.owners)
     missing_consent: list[str] = []
-    if not core.is_sole_member:
-        for owner in sorted(outside):
-            if is_placeholder_owner(owner):
-                _require_vouched_consent(core, owner, Destination(core.coalition, asset, purpose), data)
-            elif not allows_transfer_into(core, owner, asset, purpose):
-                missing_consent.append(owner)
-    if missing_consent:
-        owner, *others = missing_consent
-        owner_coalitions = (
-            other.name for other in core.coalitions if owner in other.record_set.epoch.members
-        )
-        raise RequestRefusedError(
-            "crossing_not_agreed",
-            (
-                f"{asset} is derived from data owned by {owner}, which has not consented to"
-                f" transferring it to {core.name}."
-            )
-            + (f" Consent is also missing from {', '.join(others)}." if others else ""),
-            409,
-            f"Ask {owner} to run: comity transition publish --type cross --to {core.coalition.hex()} --asset"
-            f" {quote_for_shell(asset)} --coalition {quote_for_shell(next(owner_coalitions, 'NAME'))}",
-        )
+    for owner in sorted(owners - core.record_set.epoch.members.keys()):
+        if is_placeholder_owner(owner):
+            _require_vouched_consent(core, owner, Destination(core.coalition, asset, purpose), data)
+        elif not allows_transfer_into(core, owner, asset, purpose):
+            missing_consent.append(owner)
+    if not missing_consent:
+        return
+
+    # Refuse, with the command that the first of those owners has to run.
+    owner, *others = missing_consent
+    message = (
+        f"{asset} is derived from data owned by {owner}, which has not consented to"
+        f" transferring it to {core.name}."
+    )
+    if others:
+        message += f" Consent is also missing from {', '.join(others)}."
+    owner_coalitions = (other.name for other in core.coalitions if owner in other.record_set.epoch.members)
+    hint = (
+        f"Ask {owner} to run: comity transition publish --type cross --to {core.coalition.hex()} --asset"
+        f" {quote_for_shell(asset)} --coalition {quote_for_shell(next(owner_coalitions, 'NAME'))}"
+    )
+    raise RequestRefusedError("crossing_not_agreed", message, 409, hint)
 
 
 def _has_grace_period(state: GovernanceState) -> bool:
@@ -555,12 +649,15 @@ def _require_output_sealed(core: CoalitionCore, asset: str, data: Sequence[_Vers
     The check applies only to data from coalitions whose vouchers this coalition accepts.
     """
     source_cores = {source_core.coalition: source_core for source_core in list_recognized_source_cores(core)}
-    for batch, vouched in ((batch, batch.vouched) for batch in data if batch.vouched is not None):
-        source_core = source_cores[vouched.coalition]
+    for batch in data:
+        if batch.vouched is None:
+            continue
+        source_core = source_cores[batch.vouched.coalition]
+        if not should_seal_asset(source_core, batch.slots[0][1], batch.vouched.state):
+            continue
+        # An output that this coalition's policy doesn't cover is sealed according to the state that it inherits.
         inherited_from = None if require_governance(core).is_governed(asset) else batch.state
-        if should_seal_asset(source_core, batch.slots[0][1], vouched.state) and not should_seal_asset(
-            core, asset, inherited_from
-        ):
+        if not should_seal_asset(core, asset, inherited_from):
             raise RequestRefusedError(
                 "crossing_not_possible",
                 f"{asset} is derived from data that is sealed in {source_core.name}, but the policy of {core.name}"
@@ -581,52 +678,56 @@ def _require_vouched_consent(
     for batch in data:
         if owner not in batch.state.owners or is_placeholder_owner(owner, core.coalition):
             continue
+
+        # Find the batch's records in each of this node's coalitions.
+        versions: list[tuple[CoalitionCore, VerifiedRecord[MaterializationRecord]]] = []
+        for slot in batch.slots:
+            versions.extend(core.coalitions.find_versions_in_slot(slot))
         ids_by_coalition: dict[CoalitionCore, list[bytes]] = {}
-        versions = [
-            version for slot in batch.slots for version in core.coalitions.find_versions_in_slot(slot)
-        ]
         for coalition_core, record in versions:
             ids_by_coalition.setdefault(coalition_core, []).append(record.id)
+
+        # It is enough if the vouchers in one of those coalitions show the consent.
         checks = [
             (_create_voucher_checker(coalition_core), tuple(ids))
             for coalition_core, ids in ids_by_coalition.items()
         ]
-        if all(checker.list_nonconsenting_owners(ids, [owner], to) for checker, ids in checks):
-            # Invalidated or outdated data also loses its vouchers, so report that as the cause if it applies.
-            for version in versions:
-                _require_lineage(*version)
-            voucher_problems = (checker.find_missing_voucher(ids, owner) for checker, ids in checks)
-            if voucher_problem := next(filter(None, voucher_problems), None):
-                text = (
-                    f"{to.asset} requires valid vouchers for its inputs:"
-                    f" {convert_cause_to_reason(voucher_problem.cause).describe()}"
-                )
+        if any(not checker.list_nonconsenting_owners(ids, [owner], to) for checker, ids in checks):
+            continue
+
+        # Refuse with the most specific cause. Invalidated or outdated data also loses its vouchers, so it comes first.
+        for coalition_core, record in versions:
+            _require_lineage(coalition_core, record)
+        for checker, ids in checks:
+            problem = checker.find_missing_voucher(ids, owner)
+            if problem is not None:
+                reason = convert_cause_to_reason(problem.cause).describe()
                 raise RequestRefusedError(
                     "crossing_not_agreed",
-                    text,
+                    f"{to.asset} requires valid vouchers for its inputs: {reason}",
                     409,
-                    f"For details, run: comity cause {voucher_problem.cause.code}",
+                    f"For details, run: comity cause {problem.cause.code}",
                 )
-            copy_first = (
-                f"To combine data in a coalition that recognizes {core.name}, first give every member there"
-                " a copy of your own input. Otherwise, the transfer needs consent. "
-            )
-            raise RequestRefusedError(
-                "crossing_not_agreed",
-                f"{to.asset} is derived from data from the recognized coalition {owner}, but no active"
-                f" voucher confirms that the data's owners consent to transferring it to {core.name}.",
-                409,
-                (
-                    copy_first
-                    if any(
-                        core in list_recognized_source_cores(coalition_core)
-                        for coalition_core in ids_by_coalition
-                    )
-                    else ""
-                )
-                + (
-                    "The owners must run this command in their coalition, and you must run it in the"
-                    " coalition that recognizes theirs: comity transition publish --type cross --to"
-                    f" {core.coalition.hex()} --asset {quote_for_shell(to.asset)} --coalition NAME"
-                ),
-            )
+        raise _build_missing_vouched_consent_error(core, owner, to.asset, ids_by_coalition.keys())
+
+
+def _build_missing_vouched_consent_error(
+    core: CoalitionCore, owner: str, asset: str, source_cores: Iterable[CoalitionCore]
+) -> RequestRefusedError:
+    """Build the error for data whose vouchers are valid, but don't allow a transfer into the coalition `core`."""
+    message = (
+        f"{asset} is derived from data from the recognized coalition {owner}, but no active"
+        f" voucher confirms that the data's owners consent to transferring it to {core.name}."
+    )
+    hint = ""
+    if any(core in list_recognized_source_cores(source_core) for source_core in source_cores):
+        hint = (
+            f"To combine data in a coalition that recognizes {core.name}, first give every member there"
+            " a copy of your own input. Otherwise, the transfer needs consent. "
+        )
+    hint += (
+        "The owners must run this command in their coalition, and you must run it in the"
+        " coalition that recognizes theirs: comity transition publish --type cross --to"
+        f" {core.coalition.hex()} --asset {quote_for_shell(asset)} --coalition NAME"
+    )
+    return RequestRefusedError("crossing_not_agreed", message, 409, hint)
