@@ -58,35 +58,25 @@ class GossipHost:
     Each coalition has its own GossipSub instance and streams, because a shared instance would reveal every topic to
     every peer.
 
-    Args:
-        is_first: Whether this coalition also handles streams that don't start with a coalition ID. Earlier Comity
-            versions open only such streams.
-
     Attributes:
         handler: The handler for incoming streams while GossipSub is running.
     """
 
-    def __init__(
-        self, host: BasicHost, swarm: MembersSwarm, coalition: bytes | None, *, is_first: bool
-    ) -> None:
+    def __init__(self, host: BasicHost, swarm: MembersSwarm, coalition: bytes) -> None:
         self._host = host
         self._swarm = swarm
         self._coalition = coalition
-        self._is_first = is_first
         self.handler: StreamHandlerFn | None = None
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._host, name)
 
-    def set_stream_handler(self, protocol: TProtocol, handler: StreamHandlerFn) -> None:
+    def set_stream_handler(self, _protocol: TProtocol, handler: StreamHandlerFn) -> None:
+        """Save the handler instead of registering it, because only streams with a coalition ID may reach it."""
         self.handler = handler
-        if self._is_first:
-            self._host.set_stream_handler(protocol, handler)
 
-    def remove_stream_handler(self, protocol: TProtocol) -> None:
+    def remove_stream_handler(self, _protocol: TProtocol) -> None:
         self.handler = None
-        if self._is_first:
-            self._host.remove_stream_handler(protocol)
 
     async def new_stream(self, peer_id: PeerId, protocols: Sequence[TProtocol]) -> INetStream:
         """Open a GossipSub stream to a peer for this coalition.
@@ -97,9 +87,7 @@ class GossipHost:
         conn = get_direct_connection(self._swarm, peer_id) or next(
             iter(self._swarm.get_connections(peer_id)), None
         )
-        coalition_protocols = [COALITION_GOSSIP_PROTOCOL] if self._coalition is not None else []
-        stream = await open_stream(conn, [*coalition_protocols, *(protocols if self._is_first else ())])
-        if self._coalition is not None and stream.get_protocol() == COALITION_GOSSIP_PROTOCOL:
-            await send_coalition_id(MuxedByteStream(stream), self._coalition)
-            stream.set_protocol(protocols[0])
+        stream = await open_stream(conn, [COALITION_GOSSIP_PROTOCOL])
+        await send_coalition_id(MuxedByteStream(stream), self._coalition)
+        stream.set_protocol(protocols[0])
         return stream

@@ -84,14 +84,8 @@ from comity.gossip.transport import (
 from comity.protocol.errors import ConfigError, LocalProtocolError, TransportError
 from comity.protocol.serialization.identifiers import DIGEST_BYTES
 
-LEGACY_REQUEST_PROTOCOL: Final = TProtocol("/comity/request/1.0.0")
-"""The protocol for request streams without a coalition ID, which are the only kind that earlier Comity releases
-support.
-"""
 COALITION_REQUEST_PROTOCOL: Final = TProtocol("/comity/request/2.0.0")
 """The protocol for request streams that begin with a coalition ID."""
-NO_COALITION: Final = bytes(DIGEST_BYTES)
-"""The placeholder ID that a transport without a coalition sends at the start of its file streams."""
 DIAL_HEAD_START_S: Final = 0.5
 """The head start for the node with the smaller key. It is longer than an intercontinental handshake takes."""
 PAUSE_S_MIN: Final = 0.2
@@ -203,23 +197,26 @@ class _SharedHost:
         network.count_circuit_streams = lambda peer_id: sum(
             2 * (t.count_nodes() - 2) for t in self.find_transports_with_peer(peer_id)
         )
-        host.set_stream_handler(LEGACY_REQUEST_PROTOCOL, self._dispatch_stream)
+        host.set_stream_handler(COALITION_REQUEST_PROTOCOL, self._dispatch_stream)
         host.set_stream_handler(FILES_PROTOCOL, self._dispatch_file_stream)
 
     def add_transport(self, transport: Libp2pTransport) -> None:
         self.transports.append(transport)
         self.swarm.coalitions = len(self.transports)
-        if transport.coalition is not None:
-            self.host.set_stream_handler(COALITION_REQUEST_PROTOCOL, self._dispatch_stream)
-            if transport.gossip is not None:
-                self.host.set_stream_handler(COALITION_GOSSIP_PROTOCOL, self._dispatch_stream)
+        if transport.gossip is not None:
+            self.host.set_stream_handler(COALITION_GOSSIP_PROTOCOL, self._dispatch_stream)
 
     def find_transports_with_peer(self, peer_id: PeerId) -> list[Libp2pTransport]:
-        """Return the transports, one per coalition, that have the given peer.
-
-        If the peer opens a stream without a coalition ID, the first transport in this list handles it.
-        """
+        """Return the transports, one per coalition, that have the given peer."""
         return [transport for transport in self.transports if transport.get_peer_name(peer_id) is not None]
+
+    async def _read_stream_transport(self, peer_id: PeerId, pipe: MuxedByteStream) -> Libp2pTransport | None:
+        """Read the coalition ID that starts a stream, and return that coalition's transport if it has the peer."""
+        coalition = await read_stream_header(pipe, DIGEST_BYTES)
+        for transport in self.find_transports_with_peer(peer_id):
+            if transport.coalition == coalition:
+                return transport
+        return None
 
     def _on_inbound_connection(self, peer_id: PeerId) -> None:
         for transport in self.transports:
@@ -233,29 +230,17 @@ class _SharedHost:
         peer_id = stream.muxed_conn.peer_id
         pipe = MuxedByteStream(stream)
         try:
-            target_transports = self.find_transports_with_peer(peer_id)
-            if stream.get_protocol() != LEGACY_REQUEST_PROTOCOL:
-                coalition = await read_stream_header(pipe, DIGEST_BYTES)
-                target_transports = [
-                    transport
-                    for transport in self.find_transports_with_peer(peer_id)
-                    if transport.coalition == coalition
-                ]
-            if stream.get_protocol() == COALITION_GOSSIP_PROTOCOL:
-                handlers = (
-                    transport.gossip.host.handler
-                    for transport in target_transports
-                    if transport.gossip is not None
-                )
-                if (handler := next(filter(None, handlers), None)) is not None:
-                    await pipe.write(ACCEPTED)
-                    await handler(stream)
-            elif target_transports:
-                if stream.get_protocol() == COALITION_REQUEST_PROTOCOL:
-                    await pipe.write(ACCEPTED)
-                await target_transports[0].serve_request_stream(
-                    peer_id, pipe, relayed=is_relayed(stream.muxed_conn)
-                )
+            transport = await self._read_stream_transport(peer_id, pipe)
+            if transport is None:
+                return
+            if stream.get_protocol() == COALITION_REQUEST_PROTOCOL:
+                await pipe.write(ACCEPTED)
+                await transport.serve_request_stream(peer_id, pipe, relayed=is_relayed(stream.muxed_conn))
+                return
+            handler = None if transport.gossip is None else transport.gossip.host.handler
+            if handler is not None:
+                await pipe.write(ACCEPTED)
+                await handler(stream)
         finally:
             await pipe.reset_stream()
 
@@ -268,16 +253,11 @@ class _SharedHost:
         conn = stream.muxed_conn
         pipe = PacedStream(stream)
         try:
-            coalition = await read_stream_header(pipe, DIGEST_BYTES)
-            target_transports = [
-                t
-                for t in self.find_transports_with_peer(conn.peer_id)
-                if (t.coalition or NO_COALITION) == coalition
-            ]
-            if not target_transports:
+            transport = await self._read_stream_transport(conn.peer_id, pipe)
+            if transport is None:
                 return
             if await self._can_transfer_files(conn):
-                await target_transports[0].serve_file_stream(conn.peer_id, pipe, relayed=is_relayed(conn))
+                await transport.serve_file_stream(conn.peer_id, pipe, relayed=is_relayed(conn))
             else:
                 await pipe.write(RELAY_REFUSES_FILES)
                 await wait_for_reset(pipe)
@@ -303,7 +283,7 @@ class Libp2pTransport:
         handler: Handles incoming requests, with at most `limits.in_flight` concurrent requests from each peer.
         rng: Randomizes the timing of reconnection attempts and the order in which equally suitable relays are tried.
         gossip: The gossip settings, or `None` to disable gossip.
-        coalition: The coalition ID. If it is `None`, streams have no coalition ID.
+        coalition: The coalition ID, with which every stream begins.
         proxy: The function that opens TCP connections to peers.
         relays_files: Whether to advertise that this node agrees to relay files.
 
@@ -321,7 +301,7 @@ class Libp2pTransport:
         security: Security = "noise",
         limits: ConnectionLimits | None = None,
         gossip: GossipSettings | None = None,
-        coalition: bytes | None = None,
+        coalition: bytes,
         proxy: TcpConnector = trio.open_tcp_stream,
         relays_files: bool = False,
     ) -> None:
@@ -341,7 +321,7 @@ class Libp2pTransport:
         self._presence = PresenceTracker()
         self._own_key_detector = _DuplicateKeyDetector()
         self._nursery: trio.Nursery | None = None
-        host = GossipHost(self._host, self._swarm, coalition, is_first=not self._shared.transports)
+        host = GossipHost(self._host, self._swarm, coalition)
         self.gossip = None if gossip is None else Libp2pGossip(host, self._swarm, gossip, self)
         self._shared.add_transport(self)
 
@@ -658,9 +638,8 @@ class Libp2pTransport:
         with peer_state.scope:
             async with trio.open_nursery() as nursery:
                 route = partial(self._find_file_route, peer_state, nursery)
-                coalition = self.coalition or NO_COALITION
                 peer_state.files = FileRequestClient(
-                    peer_state.peer.name, coalition, self._limits, nursery, route
+                    peer_state.peer.name, self.coalition, self._limits, nursery, route
                 )
                 nursery.start_soon(self._maintain_relayed_stream, peer_state, nursery)
                 try:
@@ -679,7 +658,7 @@ class Libp2pTransport:
                 await self._connect(peer_state)
                 try:
                     stream = await self._open_request_stream(
-                        peer_state, get_direct_connection(self._swarm, peer_state.peer_id)
+                        get_direct_connection(self._swarm, peer_state.peer_id)
                     )
                 except TransportError:
                     peer_state.rejections += 1
@@ -701,18 +680,14 @@ class Libp2pTransport:
             if last_conn is not None and not last_conn.is_closed:
                 self._own_key_detector.record_takeover()
 
-    async def _open_request_stream(self, peer_state: _PeerState, conn: INetConn | None) -> INetStream:
-        """Open a request stream to a peer on `conn`, and send the coalition ID if the negotiated protocol uses one.
+    async def _open_request_stream(self, conn: INetConn | None) -> INetStream:
+        """Open a request stream to a peer on `conn`, and send the coalition ID.
 
         Raises:
             `TransportError`: if the peer refuses the stream or has closed the connection.
         """
-        protocols = [COALITION_REQUEST_PROTOCOL] if self.coalition is not None else []
-        if self._shared.find_transports_with_peer(peer_state.peer_id)[:1] == [self]:
-            protocols.append(LEGACY_REQUEST_PROTOCOL)
-        stream = await open_stream(conn, protocols)
-        if self.coalition is not None and stream.get_protocol() == COALITION_REQUEST_PROTOCOL:
-            await send_coalition_id(MuxedByteStream(stream), self.coalition)
+        stream = await open_stream(conn, [COALITION_REQUEST_PROTOCOL])
+        await send_coalition_id(MuxedByteStream(stream), self.coalition)
         return stream
 
     async def _connect(self, peer_state: _PeerState) -> None:
@@ -804,7 +779,7 @@ class Libp2pTransport:
         return circuits.find_circuit(peer_id)
 
     async def _run_relayed_stream(self, peer_state: _PeerState, circuit: Circuit) -> None:
-        stream = MuxedByteStream(await self._open_request_stream(peer_state, circuit.conn))
+        stream = MuxedByteStream(await self._open_request_stream(circuit.conn))
         request_stream = RequestStream(peer_state.peer.name, stream, self._limits)
         try:
             await stream.widen_receive_window()

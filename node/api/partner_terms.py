@@ -25,7 +25,6 @@ from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.share_state import update_partner_shared_assets, write_partner_shares
 from comity.protocol.errors import ConfigError, DecodeError, StoreError
 from comity.protocol.exchange.frames import (
-    ProblemFrame,
     SharedPartition,
     SharesFrame,
     SharesRequestFrame,
@@ -52,10 +51,6 @@ class ShareTermsFetcher:
     def __init__(self) -> None:
         self._locks: defaultdict[tuple[CoalitionService, str], trio.Lock] = defaultdict(trio.Lock)
         self._last_permits: dict[tuple[CoalitionService, str], bytes | None] = {}
-        self._older_releases: dict[tuple[CoalitionService, str], str] = {}
-        """The Comity version of each node that sends no share terms. These nodes list all of their partitions instead,
-        so they are not polled.
-        """
 
     async def refresh(
         self, service: CoalitionService, home: NodeDirectory, node: str, permit: bytes | None = None
@@ -70,7 +65,6 @@ class ShareTermsFetcher:
             return True
         # Without the lock, a late response could overwrite a newer one.
         async with self._locks[peer]:
-            version = service.core.node_versions.get(node, "")
             known_listing = service.core.partner_shares.by_node.get(node, PartnerListing())
             listing = await _fetch_listing(service, node, known_listing)
             if listing is None:
@@ -80,8 +74,6 @@ class ShareTermsFetcher:
             except ConfigError as exc:
                 log.warning("shares_unusable", detail=str(exc))
                 return False
-        if listing.revision is None:
-            self._older_releases[peer] = version
         if permit is not None:
             self._last_permits[peer] = permit
         return True
@@ -96,8 +88,7 @@ class ShareTermsFetcher:
                 await trio.sleep(POLL_INTERVAL_S)
 
     async def _poll_node(self, service: CoalitionService, home: NodeDirectory, node: str) -> None:
-        is_older = self._older_releases.get((service, node)) == service.core.node_versions.get(node, "")
-        if is_older or self._locks[service, node].locked():
+        if self._locks[service, node].locked():
             return
         # After a store failure, the service restarts the node without that coalition.
         with suppress(StoreError):
@@ -107,10 +98,7 @@ class ShareTermsFetcher:
 async def _fetch_listing(
     service: CoalitionService, node: str, known_listing: PartnerListing
 ) -> PartnerListing | None:
-    """Fetch a node's complete list of share terms, or return `None` if it does not respond.
-
-    The list is empty for nodes that run earlier Comity releases.
-    """
+    """Fetch a node's complete list of share terms, or return `None` if it does not send them."""
     terms: list[ShareTerms] = []
     revision = None
     for _ in range(PAGES_MAX):
@@ -124,8 +112,6 @@ async def _fetch_listing(
             )
         except DecodeError:
             return None
-        if isinstance(page, ProblemFrame) and page.code == "frame_wrong":
-            page = SharesFrame()
         if not isinstance(page, SharesFrame):
             return None
         if not terms and page.revision == known_listing.revision:

@@ -82,7 +82,7 @@ class ShareRecipient:
     fetched_partition: str = ""
     fetched_at: int = 0
     warnings: list[str] = field(default_factory=list[str])
-    """Warnings about the version of Comity that the member runs."""
+    """Always empty. `comity node status` shows the version of Comity that each member runs."""
     granted: list[RecipientChangeEntry] | None = None
     """The changes to the member's access, oldest first. Null if its access predates such records."""
 

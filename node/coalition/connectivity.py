@@ -34,30 +34,18 @@ class MemberConnectivity:
     def describe_unreachable_pairs(self) -> str:
         """Describe the pairs of members that can't reach each other, for use in a message."""
         affected = {member for pair in self.unreachable_pairs for member in pair}
-        if len(self.unreachable_pairs) == len(affected) * (len(affected) - 1) // 2:
-            return f"{join_member_names(affected)} can't reach each other"
-        return "; ".join(f"{one} and {other} can't reach each other" for one, other in self.unreachable_pairs)
+        return f"{join_member_names(affected)} can't reach each other"
 
 
-def compute_connectivity(
-    members: AbstractSet[str],
-    dialable: AbstractSet[str],
-    without_relay_support: AbstractSet[str] = frozenset(),
-) -> MemberConnectivity:
-    """Determine which members can reach each other, given the `dialable` members that accept connections.
-
-    `without_relay_support` lists the members whose Comity version can neither act as a relay nor use one.
-    """
-    dialable = dialable & members
-    pairs = tuple(combinations(sorted(members - dialable), 2))
-    unreachable = tuple(
-        pair
-        for pair in pairs
-        if dialable <= without_relay_support or not without_relay_support.isdisjoint(pair)
-    )
-    return MemberConnectivity(
-        unreachable, min(dialable) if len(dialable) == 1 and unreachable != pairs else ""
-    )
+def compute_connectivity(members: AbstractSet[str], dialable: AbstractSet[str]) -> MemberConnectivity:
+    """Determine which members can reach each other, given the `dialable` members that accept connections."""
+    relays = dialable & members
+    relayed_pairs = tuple(combinations(sorted(members - relays), 2))
+    if not relays:
+        return MemberConnectivity(unreachable_pairs=relayed_pairs)
+    if len(relays) == 1 and relayed_pairs:
+        return MemberConnectivity(depends_on=min(relays))
+    return MemberConnectivity()
 
 
 def find_dialable_members(addresses: Mapping[str, Sequence[str]]) -> frozenset[str]:

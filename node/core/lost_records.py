@@ -70,11 +70,10 @@ def determine_loss_start_time(core: CoalitionCore) -> int:
 def build_lost_records_request(core: CoalitionCore, peer: str) -> HistoryCursor | None:
     """Build the next request to a peer for records that this node may have lost.
 
-    Returns `None` if the peer has already sent everything that it has, or runs a release that doesn't support these
-    requests.
+    Returns `None` if the peer has already sent everything that it has.
     """
     # After a disk is reverted, the recovered records belong in the log of the node's next key.
-    if not core.node_versions.get(peer) or core.is_disk_reverted:
+    if core.is_disk_reverted:
         return None
     incarnation = core.store.incarnation
     since = determine_loss_start_time(core)

@@ -24,8 +24,6 @@ from comity.protocol.bodies.governance import Address
 from comity.protocol.serialization.identifiers import get_member_id
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 
-VERSIONS_WITHOUT_RELAY: Final = frozenset({"", "0.1.0", "0.2.0"})
-"""The Comity versions that don't support relays. The earliest releases don't report a version."""
 CATCHING_UP_S: Final = 20
 """How long a newly connected node may decline vote requests without this being a fault. A node that can reach a quorum
 usually starts voting within a few seconds.
@@ -43,7 +41,6 @@ class ConnectionView:
             address.
         dialable: the members that are believed to accept direct connections. These are the members whose address hasn't
             been seen to fail, plus those that this node reaches directly in another way.
-        without_relay_support: the members that run a Comity version without relay support.
     """
 
     def __init__(self, core: CoalitionCore, connections: Mapping[str, PeerConnection]) -> None:
@@ -68,13 +65,7 @@ class ConnectionView:
         self.dialable |= {
             m for m, dialed in direct.items() if dialed or self._own_member not in self.dialable
         }
-        versions = [(get_member_id(node), text) for node, text in core.node_versions.items()]
-        self.without_relay_support = {m for m, _ in versions} - {
-            m for m, text in versions if text not in VERSIONS_WITHOUT_RELAY
-        }
-        self._best_case_connectivity = compute_connectivity(
-            self._members, self.dialable, self.without_relay_support
-        )
+        self._best_case_connectivity = compute_connectivity(self._members, self.dialable)
         self._connected = {member: peer.since for member, peer in self.seen_members.items() if peer.connected}
         self._unreachable = self.dialable - {self._own_member, *self._connected}
 
@@ -88,9 +79,7 @@ class ConnectionView:
 
         Members that this node can't reach are assumed to be offline. Return the connectivity and a list of messages.
         """
-        mesh = compute_connectivity(
-            self._members - self._unreachable, self.dialable, self.without_relay_support
-        )
+        mesh = compute_connectivity(self._members - self._unreachable, self.dialable)
         lines = (
             [self._explain_disconnected_members()] if self._best_case_connectivity.unreachable_pairs else []
         )
@@ -114,8 +103,8 @@ class ConnectionView:
         )
         if missing and self._own_member not in self.dialable and self._connected:
             lines.append(
-                f"no relay connects this node to {join_member_names(missing)}. The remote node is down, cannot reach a"
-                " relay, or runs a version of Comity without relay support"
+                f"no relay connects this node to {join_member_names(missing)}. The remote node is down or cannot"
+                " reach a relay"
             )
         blocked = (self.published & find_dialable_members(self.addresses)) - self.dialable
         lines += [
@@ -176,21 +165,9 @@ class ConnectionView:
         return ""
 
     def _explain_disconnected_members(self) -> str:
-        reason = (
-            f"{self._best_case_connectivity.describe_unreachable_pairs()},"
-            " because this node has no working address for them"
-        )
-        if not self.dialable:
-            return f"{reason}. One member must stop its node and run `{ADD_ADDRESS_COMMAND}`"
-        disconnected = set[str]().union(*self._best_case_connectivity.unreachable_pairs)
-        needed = (
-            self.dialable
-            if self.dialable <= self.without_relay_support
-            else disconnected & self.without_relay_support
-        )
         return (
-            f"{reason}, and the version of Comity at {join_member_names(needed)} does not support relays. Upgrade it to"
-            " this version, or give an address to every member except one"
+            f"{self._best_case_connectivity.describe_unreachable_pairs()}, because this node has no working address for"
+            f" them. One member must stop its node and run `{ADD_ADDRESS_COMMAND}`"
         )
 
     def _has_voted(self, member: str, since: int) -> bool:

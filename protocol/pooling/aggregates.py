@@ -39,13 +39,6 @@ InexactCause: TypeAlias = Literal[
 | `full` | The history, or this response, has reached its limit for aggregates of this kind. |
 | `rounded` | Bin counts are always rounded. |
 """
-FIFTH_EDITION_CAUSES: Final[dict[InexactCause, InexactCause]] = {
-    "values": "threshold",
-    "remainder": "threshold",
-    "rounded": "threshold",
-    "full": "memory",
-}
-"""The older cause to report in place of each newer cause, as long as a requester might be running Comity 0.4."""
 
 
 class PooledQueryError(ComityError):

@@ -72,7 +72,12 @@ class BenchNode:
         self.answer = instrument_handler(self.service.handle_request, metrics)
         seed = sha256(f"seed {self.name}".encode())
         transport = Libp2pTransport(
-            seed, ["/ip4/127.0.0.1/tcp/0"], self.handle_request, Random(index), security="noise"
+            seed,
+            ["/ip4/127.0.0.1/tcp/0"],
+            self.handle_request,
+            Random(index),
+            security="noise",
+            coalition=self.core.coalition,
         )
         self.transport = InstrumentedTransport(transport, metrics)
         self.taken = 0

@@ -12,10 +12,8 @@ from typing import Any, Final
 
 import msgspec
 import numpy as np
-from msgspec.structs import replace
 
 from comity.protocol.pooling.aggregates import (
-    FIFTH_EDITION_CAUSES,
     GROUPS_MAX,
     SITE_RESPONSE_BYTES_MAX,
     Aggregate,
@@ -138,24 +136,6 @@ def draft_response(
     if len(withheld) > WITHHELD_LINES_MAX:
         withheld[WITHHELD_LINES_MAX - 1 :] = [("other groups", "other aggregates", "list truncated")]
     return ResponseDraft(response, withheld, checker.encode_history_entry() if checker else b"")
-
-
-def downgrade_to_fifth_edition(response: SiteResponse) -> SiteResponse:
-    """Return a copy of a site's response in the older format that Comity 0.4 can read (the "fifth edition").
-
-    The copy uses only the reason codes and fields that exist in that format.
-    """
-
-    def downgrade_cell(cell: Any) -> Any:
-        if isinstance(cell, Bins):
-            return Bins(tuple((last, downgrade_cell(count)) for last, count in cell.runs))
-        if isinstance(cell, Sum):
-            return cell
-        return replace(cell, cause=FIFTH_EDITION_CAUSES.get(cell.cause, cell.cause))
-
-    rows = tuple(AggregateRow(row.group, tuple(map(downgrade_cell, row.cells))) for row in response.rows)
-    # Only later releases send plans that have parts.
-    return response if response.parts else replace(response, rows=rows, one_row_each=False)
 
 
 def _create_differencing_checker(

@@ -29,9 +29,7 @@ def make_handler(response: bytes) -> RequestHandler:
     return handle
 
 
-async def start_transport(
-    nursery: trio.Nursery, name: str, coalition: bytes | None, **more
-) -> Libp2pTransport:
+async def start_transport(nursery: trio.Nursery, name: str, coalition: bytes, **more) -> Libp2pTransport:
     transport = Libp2pTransport(
         derive_seed(name),
         ["/ip4/127.0.0.1/tcp/0"],
@@ -56,24 +54,17 @@ async def test_peer_can_reach_only_its_own_coalition(nursery: trio.Nursery) -> N
     second = hub.with_coalition(SECOND, make_handler(b"second"))
     await nursery.start(second.run)
     hub.set_peers([Peer(build_peer_name("north"), derive_public_key("north"), ())])
-    second.set_peers(
-        [Peer(build_peer_name(name), derive_public_key(name), ()) for name in ("south", "earlier")]
-    )
+    second.set_peers([Peer(build_peer_name("south"), derive_public_key("south"), ())])
     hub_peers = [Peer(build_peer_name("hub"), derive_public_key("hub"), tuple(hub.addresses))]
     north = await start_transport(nursery, "north", FIRST)
     south = await start_transport(nursery, "south", SECOND)
-    earlier = await start_transport(nursery, "earlier", None)
     others = [north.with_coalition(coalition_id, make_handler(b"")) for coalition_id in (SECOND, UNKNOWN)]
     for transport in others:
         await nursery.start(transport.run)
-    for transport in (*others, north, south, earlier):
+    for transport in (*others, north, south):
         transport.set_peers(hub_peers)
 
-    assert [await request_from_hub(transport) for transport in (north, south, earlier)] == [
-        b"first",
-        b"second",
-        b"second",
-    ]
+    assert [await request_from_hub(transport) for transport in (north, south)] == [b"first", b"second"]
     await trio.to_thread.run_sync(
         wait_until_truthy, lambda: all(transport.get_peer_faults() for transport in others)
     )
@@ -86,14 +77,12 @@ async def test_peer_can_reach_only_its_own_coalition(nursery: trio.Nursery) -> N
 
 
 async def test_gossip_is_isolated_between_coalitions(nursery: trio.Nursery) -> None:
-    """`both` has the coalitions in the other order. `earlier` names none, as nodes of earlier releases."""
-    joined = {"hub": (FIRST, SECOND), "both": (SECOND, FIRST), "south": (SECOND,), "earlier": (FIRST,)}
+    """`both` has the coalitions in the other order."""
+    joined = {"hub": (FIRST, SECOND), "both": (SECOND, FIRST), "south": (SECOND,), "north": (FIRST,)}
     nodes = {}
     for name, (first, *others) in joined.items():
         gossip = GossipSettings(build_coalition_topic(first), 10**18)
-        nodes[name, first] = await start_transport(
-            nursery, name, None if name == "earlier" else first, gossip=gossip
-        )
+        nodes[name, first] = await start_transport(nursery, name, first, gossip=gossip)
         for coalition_id in others:
             nodes[name, coalition_id] = nodes[name, first].with_coalition(coalition_id, make_handler(b""))
             await nursery.start(nodes[name, coalition_id].run)
@@ -105,7 +94,7 @@ async def test_gossip_is_isolated_between_coalitions(nursery: trio.Nursery) -> N
     sites = {key: SimpleNamespace(transport=transport) for key, transport in nodes.items()}
     recorders = {key: GossipRecorder(site, nursery) for key, site in sites.items()}
 
-    for coalition, other in ((FIRST, "earlier"), (SECOND, "south")):
+    for coalition, other in ((FIRST, "north"), (SECOND, "south")):
         await publish_until_received(sites["both", coalition], recorders[other, coalition], coalition)
         await publish_until_received(
             sites[other, coalition], recorders["both", coalition], coalition + b"back"

@@ -23,7 +23,15 @@ from comity.gossip.transport import (
     RequestHandler,
 )
 from gossip_listeners import echo_payload
-from transport_harness import DEADLINE_S, TransportHarness, TransportNode, build_peer_name, derive_seed, drain
+from transport_harness import (
+    COALITION,
+    DEADLINE_S,
+    TransportHarness,
+    TransportNode,
+    build_peer_name,
+    derive_seed,
+    drain,
+)
 from waiting import PollTimer
 
 pytestmark = [pytest.mark.slow_file, pytest.mark.trio]
@@ -61,9 +69,9 @@ async def wait_until(condition: Callable[[], object]) -> None:
         await wait.pause_async()
 
 
-async def start_node(nursery: trio.Nursery, name: str, **more) -> TransportNode:
+async def start_node(nursery: trio.Nursery, name: str, coalition: bytes = COALITION, **more) -> TransportNode:
     transport = Libp2pTransport(
-        derive_seed(name), ["/ip4/127.0.0.1/tcp/0"], echo_payload, Random(name), **more
+        derive_seed(name), ["/ip4/127.0.0.1/tcp/0"], echo_payload, Random(name), coalition=coalition, **more
     )
     transport.set_file_handler(respond_with_part)
     site = TransportNode(name, transport, lambda: transport.addresses)

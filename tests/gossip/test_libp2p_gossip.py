@@ -19,16 +19,16 @@ from libp2p.utils import encode_varint_prefixed
 from comity.gossip import libp2p_admission, libp2p_gossip
 from comity.gossip.gossip import BURST, compute_accepted_message_rate
 from comity.gossip.libp2p_admission import FORWARDED_BURST, SEEN_TTL_NS
+from comity.gossip.libp2p_coalitions import COALITION_GOSSIP_PROTOCOL, send_coalition_id
 from comity.gossip.libp2p_gossip import RPC_BYTES_MAX, OneTopicRouter
-from comity.gossip.libp2p_host import translate_libp2p_errors
+from comity.gossip.libp2p_host import MuxedByteStream, translate_libp2p_errors
 from comity.gossip.libp2p_transport import Libp2pTransport
 from comity.protocol.errors import TransportError
 from gossip_listeners import TOPIC, GossipRecorder, echo_payload, get_gossip, publish_until_received
-from transport_harness import DEADLINE_S, TransportHarness, TransportNode, derive_seed
+from transport_harness import COALITION, DEADLINE_S, TransportHarness, TransportNode, derive_seed
 
 pytestmark = pytest.mark.slow_file
 
-MESHSUB = TProtocol("/meshsub/1.1.0")
 NANOSECONDS = 10**18
 
 
@@ -71,7 +71,7 @@ async def start_mesh(
     return north, south, recorder
 
 
-async def test_offers_only_meshsub_1_1_and_only_when_gossip_is_enabled(
+async def test_offers_only_coalition_gossip_and_only_when_gossip_is_enabled(
     noise_harness: TransportHarness,
 ) -> None:
     north = await noise_harness.start("north", echo_payload, topic=TOPIC)
@@ -82,12 +82,18 @@ async def test_offers_only_meshsub_1_1_and_only_when_gossip_is_enabled(
     await north.wait_for_peer(silent_node)
     assert (
         await negotiate_protocol(
-            north, south, "/meshsub/2.0.0", "/meshsub/1.2.0", "/meshsub/1.0.0", "/floodsub/1.0.0"
+            north,
+            south,
+            "/meshsub/2.0.0",
+            "/meshsub/1.2.0",
+            "/meshsub/1.1.0",
+            "/meshsub/1.0.0",
+            "/floodsub/1.0.0",
         )
         is None
     )
-    assert await negotiate_protocol(north, south, "/meshsub/2.0.0", "/meshsub/1.1.0") == "/meshsub/1.1.0"
-    assert await negotiate_protocol(north, silent_node, "/meshsub/1.1.0") is None
+    assert await negotiate_protocol(north, south, COALITION_GOSSIP_PROTOCOL) == COALITION_GOSSIP_PROTOCOL
+    assert await negotiate_protocol(north, silent_node, COALITION_GOSSIP_PROTOCOL) is None
 
 
 async def test_messages_from_restarted_publisher_are_delivered(
@@ -110,10 +116,12 @@ async def open_meshsub_stream(attacker: TransportNode, victim: TransportNode) ->
     """A stream on which the liar says what it likes."""
     await attacker.wait_for_peer(victim)
     with trio.fail_after(DEADLINE_S):
-        return await get_transport(attacker)._host.new_stream(
+        stream = await get_transport(attacker)._host.new_stream(
             get_transport(victim)._host.get_id(),
-            [MESHSUB],
+            [COALITION_GOSSIP_PROTOCOL],
         )
+        await send_coalition_id(MuxedByteStream(stream), COALITION)
+        return stream
 
 
 async def start_with_attacker(

@@ -44,13 +44,15 @@ pytestmark = [pytest.mark.slow_file, pytest.mark.trio]
 PATIENCE_S = 30.0
 POLL_INTERVAL_S = 0.02
 RELAY_PROCESS = """
-import os, sys, trio
+import hashlib, os, sys, trio
 from random import Random
 from comity.gossip.libp2p_transport import Libp2pTransport
 from comity.gossip.transport import Peer
 
+COALITION = hashlib.sha256(b"coalition").digest()
+
 async def main():
-    relay = Libp2pTransport(bytes.fromhex(sys.argv[1]), ["/ip4/127.0.0.1/tcp/0"], None, Random(1))
+    relay = Libp2pTransport(bytes.fromhex(sys.argv[1]), ["/ip4/127.0.0.1/tcp/0"], None, Random(1), coalition=COALITION)
     relay.set_peers([Peer(name, bytes.fromhex(key)) for name, key in zip(sys.argv[2::2], sys.argv[3::2])])
     async with trio.open_nursery() as nursery:
         await nursery.start(relay.run)
@@ -343,7 +345,9 @@ async def test_relay_connects_only_members_of_same_coalition(
     await nursery.start(other.run)
     other.set_peers([build_peer_without_address(other_node)])
     # This node would accept a circuit, so only the relay refuses.
-    other_node.transport.set_peers([hub.peer, build_peer_without_address(north)])
+    other_end = get_transport(other_node).with_coalition(bytes(32), echo_payload)
+    await nursery.start(other_end.run)
+    other_end.set_peers([hub.peer, build_peer_without_address(north)])
     await wait_until(other.get_connected_peers)
     assert await request_circuit(north, hub, other_node) is None
     assert await request_circuit(north, hub, north) is None

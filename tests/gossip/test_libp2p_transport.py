@@ -22,6 +22,7 @@ from libp2p.security.insecure.transport import PLAINTEXT_PROTOCOL_ID
 from multiaddr import Multiaddr
 
 from comity.gossip import libp2p_host, libp2p_transport, streams
+from comity.gossip.libp2p_coalitions import send_coalition_id
 from comity.gossip.libp2p_host import (
     CONNECTIONS_PER_PEER_MAX,
     STREAMS_PER_PEER_MAX,
@@ -31,12 +32,18 @@ from comity.gossip.libp2p_host import (
     run_host,
     translate_libp2p_errors,
 )
-from comity.gossip.libp2p_transport import LEGACY_REQUEST_PROTOCOL, PAUSE_S_MAX, PAUSE_S_MIN, Libp2pTransport
+from comity.gossip.libp2p_transport import (
+    COALITION_REQUEST_PROTOCOL,
+    PAUSE_S_MAX,
+    PAUSE_S_MIN,
+    Libp2pTransport,
+)
 from comity.gossip.streams import SILENT_TIMEOUTS_MAX
 from comity.gossip.transport import Peer, RequestError, RequestFailureReason
 from comity.protocol.errors import ConfigError, TransportError
 from gossip_listeners import echo_payload
 from transport_harness import (
+    COALITION,
     DEADLINE_S,
     TransportHarness,
     TransportNode,
@@ -99,9 +106,13 @@ class BareHost:
         with trio.fail_after(DEADLINE_S):
             await self.swarm.dial(site.peer.addresses[0], derive_peer_id(site.key))
 
-    async def stream(self, site: TransportNode, protocol: TProtocol = LEGACY_REQUEST_PROTOCOL) -> INetStream:
+    async def stream(
+        self, site: TransportNode, protocol: TProtocol = COALITION_REQUEST_PROTOCOL
+    ) -> INetStream:
         with trio.fail_after(DEADLINE_S):
-            return await self.host.new_stream(derive_peer_id(site.key), [protocol])
+            stream = await self.host.new_stream(derive_peer_id(site.key), [protocol])
+            await send_coalition_id(libp2p_host.MuxedByteStream(stream), COALITION)
+            return stream
 
 
 class PausableProxy:
@@ -258,7 +269,7 @@ async def test_outbound_only_node_can_receive_requests(
         sort_by_public_key("north", "south")[::-1],
     ):
         outer = await noise_harness.start(outer_name, echo_payload)
-        transport = Libp2pTransport(derive_seed(inner_name), [], echo_payload, Random(1))
+        transport = Libp2pTransport(derive_seed(inner_name), [], echo_payload, Random(1), coalition=COALITION)
         inner = TransportNode(inner_name, transport, tuple)
         await nursery.start(inner.run)
         outer.transport.set_peers([inner.peer])
@@ -278,7 +289,11 @@ async def test_inbound_connection_interrupts_redial_backoff(
     outer = await noise_harness.start("north", echo_payload)
     outer.transport.set_peers([Peer(build_peer_name("south"), derive_public_key("south"))])
     await trio.testing.wait_all_tasks_blocked(0.01)
-    inner = TransportNode("south", Libp2pTransport(derive_seed("south"), [], echo_payload, Random(1)), tuple)
+    inner = TransportNode(
+        "south",
+        Libp2pTransport(derive_seed("south"), [], echo_payload, Random(1), coalition=COALITION),
+        tuple,
+    )
     inner.transport.set_peers([outer.peer])
     await nursery.start(inner.run)
     await outer.wait_for_peer(inner)
@@ -314,7 +329,7 @@ async def test_new_address_interrupts_redial_backoff(
 
 async def test_redial_backoff_is_exponential_with_jitter() -> None:
     def compute_backoffs(seed: int) -> list[float]:
-        transport = Libp2pTransport(derive_seed("north"), [], echo_payload, Random(seed))
+        transport = Libp2pTransport(derive_seed("north"), [], echo_payload, Random(seed), coalition=COALITION)
         return [transport._compute_backoff_s(failures) for failures in range(20)]
 
     assert compute_backoffs(1) == compute_backoffs(1) != compute_backoffs(2)
@@ -393,7 +408,7 @@ async def test_per_peer_stream_limit_is_enforced(bare_host: BareHost, north: Tra
             get_swarm(north)._streams[derive_peer_id(derive_public_key("visitor"))] == STREAMS_PER_PEER_MAX
         )
     )
-    assert (await bare_host.stream(north)).get_protocol() == LEGACY_REQUEST_PROTOCOL
+    assert (await bare_host.stream(north)).get_protocol() == COALITION_REQUEST_PROTOCOL
 
 
 async def test_new_request_stream_replaces_previous_stream(bare_host: BareHost, north: TransportNode) -> None:
@@ -417,7 +432,7 @@ async def test_default_libp2p_protocols_are_not_offered(
     await bare_host.connect(north)
     with pytest.raises(StreamFailure):
         await bare_host.stream(north, TProtocol(protocol))
-    assert (await bare_host.stream(north)).get_protocol() == LEGACY_REQUEST_PROTOCOL
+    assert (await bare_host.stream(north)).get_protocol() == COALITION_REQUEST_PROTOCOL
 
 
 @pytest.mark.parametrize("security", ["noise", "tls"])
@@ -509,19 +524,25 @@ async def test_stop_does_not_block_on_peer_that_never_reads(
 
 async def test_port_in_use_raises_config_error(noise_harness: TransportHarness) -> None:
     north = await noise_harness.start("north", echo_payload)
-    second = Libp2pTransport(derive_seed("south"), north.peer.addresses, echo_payload, Random(1))
+    second = Libp2pTransport(
+        derive_seed("south"), north.peer.addresses, echo_payload, Random(1), coalition=COALITION
+    )
     with trio.fail_after(DEADLINE_S), pytest.raises(ConfigError, match="Cannot listen on"):
         await second.run()
 
 
 async def test_non_local_listen_address_raises_config_error() -> None:
     for address in ("/ip4/192.0.2.1/tcp/0", "/ip4/192.0.2.1/tcp/4001"):
-        transport = Libp2pTransport(derive_seed("north"), [address], echo_payload, Random(1))
+        transport = Libp2pTransport(
+            derive_seed("north"), [address], echo_payload, Random(1), coalition=COALITION
+        )
         with trio.fail_after(DEADLINE_S), pytest.raises((ConfigError, ExceptionGroup)) as caught:
             await transport.run()
         assert caught.type is ConfigError or caught.group_contains(ConfigError)
     with pytest.raises(ConfigError):
-        await Libp2pTransport(derive_seed("north"), ["/dns4/localhost/tcp/0"], echo_payload, Random(1)).run()
+        await Libp2pTransport(
+            derive_seed("north"), ["/dns4/localhost/tcp/0"], echo_payload, Random(1), coalition=COALITION
+        ).run()
 
 
 async def test_closed_nursery_error_during_shutdown_is_suppressed() -> None:

@@ -39,7 +39,8 @@ from reader_records import (
 
 NOISE = TProtocol("/noise")
 YAMUX = TProtocol("/yamux/1.0.0")
-REQUEST = TProtocol("/comity/request/1.0.0")
+REQUEST = TProtocol("/comity/request/2.0.0")
+ACCEPTED = b"\x01"
 FRAME_BYTES_MAX = 4 << 20
 LENGTH_MAX = (4 << 20) + 17
 PAGE_BYTES_MAX = 64 << 10
@@ -332,7 +333,7 @@ class PeerNode:
             await stack.enter_async_context(self.host.run(listen_addrs=[]))
             nursery = await stack.enter_async_context(trio.open_nursery())
             await self.host.connect(PeerInfo(peer, [Multiaddr(address)]))
-            request_stream = RequestStream(await self.host.new_stream(peer, [REQUEST]))
+            request_stream = RequestStream(await self.open_stream(peer))
             nursery.start_soon(request_stream.run)
             try:
                 yield request_stream
@@ -341,6 +342,14 @@ class PeerNode:
                     for connection in self.host.get_network().get_connections(peer):
                         await connection.close()
                 nursery.cancel_scope.cancel()
+
+    async def open_stream(self, peer: ID) -> INetStream:
+        """Open a request stream for the coalition (section 1.3)."""
+        stream = await self.host.new_stream(peer, [REQUEST])
+        await stream.write(self.library.coalition)
+        if await stream.read(1) != ACCEPTED:
+            raise Bad("malformed")
+        return stream
 
     # Asking others
 
@@ -375,6 +384,12 @@ class PeerNode:
     async def _serve_stream(self, stream: INetStream) -> None:
         frame_stream = FrameStream(stream)
         try:
+            coalition = b""
+            while len(coalition) < len(self.library.coalition):
+                coalition += await stream.read(len(self.library.coalition) - len(coalition))
+            if coalition != self.library.coalition:
+                raise Bad("malformed")
+            await stream.write(ACCEPTED)
             while True:
                 kind, request, payload = await frame_stream.receive()
                 if kind != ASKING:

@@ -93,7 +93,11 @@ class PeerHarness:
         self.core.drain_outbox()
         self.service = CoalitionService(self.core, InlineRunner())
         self.transport = Libp2pTransport(
-            NORTH_SEED, ("/ip4/127.0.0.1/tcp/0",), self.service.handle_request, Random(1)
+            NORTH_SEED,
+            ("/ip4/127.0.0.1/tcp/0",),
+            self.service.handle_request,
+            Random(1),
+            coalition=self.core.coalition,
         )
         self.transport.set_peers(build_peer_list(self.core, {}))
         genesis = self.memory_coalition.genesis.to_bytes()
@@ -380,9 +384,7 @@ async def test_requests_over_concurrency_limit_get_busy_response() -> None:
 async def test_stream_is_closed_on_protocol_violation(data: bytes) -> None:
     harness = PeerHarness()
     async with harness.connected() as request_stream:
-        stream = await harness.peer.host.new_stream(
-            request_stream.wire.stream.muxed_conn.peer_id, [peer.REQUEST]
-        )
+        stream = await harness.peer.open_stream(request_stream.wire.stream.muxed_conn.peer_id)
         await stream.write(data)
         with contextlib.suppress(StreamError):
             assert await stream.read(1) == b""

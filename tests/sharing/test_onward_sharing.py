@@ -374,12 +374,3 @@ def test_share_listing_truncates_columns_of_wide_table(study_harness):
     study.release(pd.DataFrame({f"c{number}": [1] for number in range(200)}))
     assert "c19 and 180 more" in study.north.run_for_output("share")
     assert len(study.north.comity("share")[0]["columns"]) == 200
-
-
-@pytest.mark.parametrize(
-    ("release", "warning"), [("0.4.0", "cannot fetch"), ("0.5.0", "ignores the recipient list")]
-)
-def test_share_warns_about_recipients_on_older_releases(study_harness, monkeypatch, release, warning):
-    monkeypatch.setattr("comity.node.core.feed_cursors.__version__", release)
-    study = create_shared_study(study_harness)
-    assert wait_until_truthy(lambda: warning in study.north.run_for_output("share"))

@@ -146,6 +146,7 @@ def run_crashable_node(home: Path) -> None:
             handle,
             Random(),
             security=node_contents.config.security,
+            coalition=node_contents.file.coalition,
         )
         crashable_transport.trigger, crashable_transport.sent, crashable_transport.answered = (
             trigger,

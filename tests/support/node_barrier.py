@@ -109,23 +109,8 @@ def install_barrier() -> None:
     class TrackedService(run.CoalitionService):
         async def run(self, transport, *, task_status=trio.TASK_STATUS_IGNORED):
             member = self.core.identity.member
-            self._is_recovery_postponed = {}
-            with (
-                track_activity(f"the worker thread of {member}", lambda: self._runner.pending_count),
-                track_activity(f"the recovery of {member}", self._has_postponed_recovery),
-            ):
+            with track_activity(f"the worker thread of {member}", lambda: self._runner.pending_count):
                 await super().run(transport, task_status=task_status)
-
-        async def _recover_lost_records(self, name, until):
-            # A restored node asks a peer for lost records at once if the peer has already reported its version, and
-            # otherwise one round later. The barrier waits for that round, so tests don't depend on who was first.
-            is_first_round = name not in self._is_recovery_postponed
-            is_postponed = is_first_round and name not in self.core.node_versions
-            await super()._recover_lost_records(name, until)
-            self._is_recovery_postponed[name] = is_postponed and self.core.store.copied_at
-
-        def _has_postponed_recovery(self):
-            return any(map(self._is_recovery_postponed.get, self.get_connected_nodes()))
 
     class TrackedGossip(run.GossipTask):
         async def run(self, *, task_status=trio.TASK_STATUS_IGNORED):

@@ -14,6 +14,7 @@ from comity.gossip.transport import ConnectionLimits, Peer, PeerEvent, PeerName,
 from memory_network import MemoryNetwork, MemoryTransport
 
 DEADLINE_S = 8.0
+COALITION = hashlib.sha256(b"coalition").digest()
 
 
 class RunnableTransport(Transport, Protocol):
@@ -121,6 +122,7 @@ class TransportHarness:
                 security="tls" if self.kind == "tls" else "noise",
                 limits=bounds,
                 gossip=GossipSettings(topic, first_number) if topic else None,
+                coalition=COALITION,
             )
             last_addresses: list[tuple[str, ...]] = []
 

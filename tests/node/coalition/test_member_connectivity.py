@@ -31,26 +31,22 @@ ADDRESS = "/dns/node.example/tcp/4001"
 
 
 @pytest.mark.parametrize(
-    ("members", "dialable", "earlier", "unreachable_pairs", "depends_on"),
+    ("members", "dialable", "unreachable_pairs", "depends_on"),
     [
-        ("a", "", "", "", ""),
-        ("ab", "", "", "ab", ""),
-        ("ab", "a", "ab", "", ""),
-        ("abc", "", "", "ab ac bc", ""),
-        ("abc", "a", "", "", "a"),
-        ("abc", "a", "a", "bc", ""),
-        ("abcd", "a", "b", "bc bd", "a"),
-        ("abcd", "ab", "a", "", ""),
-        ("bcd", "a", "", "bc bd cd", ""),
+        ("a", "", "", ""),
+        ("ab", "", "ab", ""),
+        ("ab", "a", "", ""),
+        ("abc", "", "ab ac bc", ""),
+        ("abc", "a", "", "a"),
+        ("abcd", "ab", "", ""),
+        ("bcd", "a", "bc bd cd", ""),
     ],
 )
 def test_connectivity_finds_unreachable_pairs_and_critical_relay(
-    members: str, dialable: str, earlier: str, unreachable_pairs: str, depends_on: str
+    members: str, dialable: str, unreachable_pairs: str, depends_on: str
 ) -> None:
     pairs = tuple((first, other) for first, other in map(tuple, unreachable_pairs.split()))
-    assert compute_connectivity(set(members), set(dialable), set(earlier)) == MemberConnectivity(
-        pairs, depends_on
-    )
+    assert compute_connectivity(set(members), set(dialable)) == MemberConnectivity(pairs, depends_on)
 
 
 @pytest.mark.slow
@@ -90,14 +86,9 @@ DIALLED = PeerConnection(True, 1, is_outbound=True)
 RELAYED = PeerConnection(True, 1, relay=build_node_id(A))
 
 
-def build_status(
-    own_member: str, published: set[str], seen: dict[str, PeerConnection], earlier: str = ""
-) -> Any:
+def build_status(own_member: str, published: set[str], seen: dict[str, PeerConnection]) -> Any:
     core = create_standalone_core(MemoryCoalition(), own_member)
     core.coalitions.addresses[core.coalition] = dict.fromkeys(published, (ADDRESS,))
-    core.node_versions |= {
-        build_node_id(peer): "0.2.0" if peer in earlier.split() else "0.3.0" for peer in seen
-    }
     connected = frozenset(member for member, connection in seen.items() if connection.connected)
     return build_node_status(
         core, connected, (), {build_node_id(member): connection for member, connection in seen.items()}
@@ -143,22 +134,7 @@ def test_firewalled_address_is_not_considered_reachable() -> None:
     assert "no member has connected to this node" in build_status(A, {A}, {})["meeting"][0]
 
 
-def test_older_comity_versions_are_reported_as_lacking_relay_support() -> None:
-    status_with_one_older = build_status(A, {A}, {B: UP, C: UP, D: UP}, earlier=B)
-    assert (status_with_one_older["cannot_meet"], status_with_one_older["quorum_reachable"]) == (
-        [[B, C], [B, D]],
-        True,
-    )
-    status_with_two_older = build_status(A, {A}, {B: UP, C: UP, D: UP}, earlier=f"{B} {C}")
-    assert not status_with_two_older["quorum_reachable"]
-    assert (
-        f"the version of Comity at {B} and {C} does not support relays"
-        in status_with_two_older["undecidable"]
-    )
-    assert (
-        f"the version of Comity at {A} does not support relays"
-        in build_status(B, {A}, {A: DIALLED}, earlier=A)["undecidable"]
-    )
+def test_member_that_no_relay_reaches_is_reported() -> None:
     assert (
         f"no relay connects this node to {D}." in build_status(B, {A}, {A: DIALLED, C: RELAYED})["meeting"][1]
     )

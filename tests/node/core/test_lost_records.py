@@ -124,7 +124,6 @@ async def test_restored_node_recovers_its_own_decisions(
 def fetch_feed_records(north: CoalitionCore, south: CoalitionCore) -> list[bytes]:
     """Everything that north's node gets from south's."""
     records = list[bytes]()
-    north.node_versions["peer"] = "1"
     while (lost := build_lost_records_request(north, "peer")) is not None:
         response = decode_response(handle_peer_request(south, encode_frame(FeedFrame(lost=lost)), PEER))
         assert isinstance(response, RecordsFrame)
@@ -175,7 +174,6 @@ async def test_pulls_continue_during_record_recovery(
 ) -> None:
     south = create_standalone_core(MemoryCoalition(), SOUTH)
     peer = SlowPeer()
-    south.node_versions[PEER] = "1"
     south.store.save(RecordLossRow(south.coalition, south.store.incarnation, 0))
     service = CoalitionService(south, InlineRunner())
     service._transport = peer
@@ -213,7 +211,6 @@ def test_recovery_response_covers_one_day() -> None:
 def test_recovery_moves_to_earlier_window_when_peer_repeats_records() -> None:
     coalition = MemoryCoalition()
     north = create_standalone_core(coalition, NORTH)
-    north.node_versions["peer"] = "1"
     since = RecordLossRow(north.coalition, north.store.incarnation, START - 3 * WINDOW_S)
     north.store.save(since)
     same = [coalition[NORTH].intent("plain/a").to_bytes()]
@@ -224,16 +221,12 @@ def test_recovery_moves_to_earlier_window_when_peer_repeats_records() -> None:
     assert times[1:] == [START, START - WINDOW_S, START - 2 * WINDOW_S]
 
 
-def test_lost_records_are_not_requested_from_older_releases() -> None:
-    """They say no version."""
+def test_request_for_lost_records_keeps_the_version_that_a_peer_reported() -> None:
     coalition = MemoryCoalition()
     north = create_standalone_core(coalition, NORTH)
     south = create_standalone_core(coalition, SOUTH)
-    assert isinstance(decode_response(handle_peer_request(south, encode_frame(FeedFrame()), PEER)), PageFrame)
-    assert build_lost_records_request(south, PEER) is None
     handle_peer_request(south, build_feed_request(north, "south"), PEER)
     handle_peer_request(south, encode_frame(FeedFrame(lost=HistoryCursor(at=1))), PEER)
-    assert build_lost_records_request(south, PEER) is not None
     (member_status,) = (
         member
         for member in build_node_status(south, frozenset(), (), {})["members"]

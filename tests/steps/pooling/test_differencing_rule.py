@@ -13,7 +13,6 @@ from msgspec.structs import replace
 
 from comity.protocol.pooling.terms import Column, TableTerms
 from comity.steps.pooling import span_cache, spans
-from comity.steps.pooling.disclosure_checks import downgrade_to_fifth_edition
 from comity.steps.pooling.isolation import IsolationCheck
 from comity.steps.pooling.layers import GROUPS_KIND
 from comity.steps.pooling.response_history import HistoryEntry, ResponseHistory
@@ -203,15 +202,6 @@ def test_upgrade_rejects_old_drafts_and_bumps_schema_version(site):
         site.history = ResponseHistory.open(site.path, KEY)
         assert database.execute("PRAGMA user_version").fetchone() == (2,)
     database.close()
-
-
-def test_fifth_edition_response_omits_newer_causes(site):
-    response = site.draft_response("SELECT n // 50, count(*), sum(x), median(x) FROM t GROUP BY ALL").response
-    written = msgspec.json.encode(response)
-    older_encoding = msgspec.json.encode(downgrade_to_fifth_edition(response))
-    for word in (b"remainder", b"rounded", b"one_row_each"):
-        assert word in written
-        assert word not in older_encoding
 
 
 def test_data_cut_excludes_new_rows_but_applies_corrections(site):
