@@ -31,7 +31,7 @@ from comity.protocol.errors import ConfigError
 from in_process_nodes import FOUR_MEMBERS, create_coalition, open_node_group
 from proxies import PROXY_VARIABLES, run_proxy
 from tinyproxy import PASSWORD, USER, run_tinyproxy
-from transport_harness import DEADLINE_S, TransportHarness, TransportNode, derive_seed
+from transport_harness import COALITION, DEADLINE_S, TransportHarness, TransportNode, derive_seed
 
 CONFIG = Config("north.example", "spiffe://north.example/node/n1")
 SEED = derive_seed("guest")
@@ -80,7 +80,9 @@ async def test_node_and_invitee_recover_when_proxy_drops_idle_connections(
     with run_tinyproxy(tmp_path, idle_s=1) as port:
         connector = build_connector(tmp_path, port)
         south = TransportNode(
-            "south", Libp2pTransport(derive_seed("south"), (), echo, Random(1), proxy=connector), tuple
+            "south",
+            Libp2pTransport(derive_seed("south"), (), echo, Random(1), coalition=COALITION, proxy=connector),
+            tuple,
         )
         north.transport.set_peers([Peer(south.name, south.key)])
         south.transport.set_peers([north.peer])
