@@ -1,1 +1,1 @@
-"""OS utilities: a process lock, files, an in-memory directory, HTTP proxies, and garbage collection."""
+"""OS utilities: a process lock, files, request pipes, an in-memory directory, HTTP proxies, and garbage collection."""

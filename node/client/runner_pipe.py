@@ -11,19 +11,18 @@ from __future__ import annotations
 
 import contextlib
 import os
-import selectors
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Callable, Mapping, Sequence
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias, TypeVar
 
 import msgspec
 
 from comity.libraries.os_utils.memory_folder import prepare_memory_folder
+from comity.libraries.os_utils.request_pipe import PIPE_ERRORS, RequestPipe
 from comity.node.client.pool_schemas import OfferRequest
 from comity.node.client.result_preview_schemas import ResultPreviewJob, ResultPreviewSection
 from comity.node.client.share_schemas import CheckedFile
@@ -44,14 +43,14 @@ RESULT_BYTES_MAX: Final = 64 * 1_048_576
 """The maximum size of a job result, which is far more than its rows need. The limit stops a sandbox that an agent has
 compromised from exhausting memory.
 """
-POLL_INTERVAL_S: Final = 0.02
-"""The interval between checks for whether a job has been canceled."""
 _FILE_CHECK_ENVIRONMENT: Final = {
     "OMP_NUM_THREADS": "1",
     "OPENBLAS_NUM_THREADS": "1",
     "ARROW_DEFAULT_MEMORY_POOL": "system",
 }
 """Settings that keep a file check on one core, and keep Arrow from reserving memory that it doesn't use."""
+
+_Response = TypeVar("_Response")
 
 
 class RunnerSettings(msgspec.Struct, frozen=True):
@@ -380,6 +379,8 @@ class JobProcess:
     The first job starts the process. Only one thread may run jobs on it, but any thread may shut it down.
     """
 
+    _stderr: int | None = None
+
     def __init__(self, command: Sequence[str], environment: Mapping[str, str]) -> None:
         self._command = command
         self._environment = environment
@@ -395,10 +396,8 @@ class JobProcess:
                 result.
         """
         try:
-            with self._lock:
-                line = self._send_and_receive(msgspec.json.encode(job), timeout_s, is_canceled)
-            return msgspec.json.decode(line, type=JobResult)
-        except (OSError, EOFError, RecursionError, msgspec.DecodeError) as exc:
+            return self.request(job, JobResult, timeout_s, is_canceled)
+        except PIPE_ERRORS as exc:
             status = self.close()
             raise JobProcessError(
                 f"{exc} (exit status {status})", timed_out=isinstance(exc, TimeoutError)
@@ -423,37 +422,27 @@ class JobProcess:
             bufsize=0,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
+            stderr=self._stderr,
             env=self._environment,
             cwd="/",
             start_new_session=True,
         )
 
-    def _send_and_receive(self, line: bytes, timeout_s: float, is_canceled: Callable[[], bool]) -> bytearray:
-        self.start()
-        process: Any = self._process
-        unsent = memoryview(line + b"\n")
-        received = bytearray()
-        deadline = time.monotonic() + timeout_s
-        os.set_blocking(process.stdin.fileno(), False)
-        with selectors.DefaultSelector() as selector:
-            selector.register(process.stdout, selectors.EVENT_READ)
-            selector.register(process.stdin, selectors.EVENT_WRITE)
-            while not received.endswith(b"\n"):
-                events = selector.select(POLL_INTERVAL_S)
-                if self._is_shut_down or is_canceled():
-                    raise InterruptedError("the job was canceled")
-                if time.monotonic() >= deadline:
-                    raise TimeoutError("the job timed out")
-                for key, _ in events:
-                    if key.fileobj is process.stdin:
-                        unsent = unsent[process.stdin.write(unsent) or 0 :]
-                        if not unsent:
-                            selector.unregister(process.stdin)
-                    elif (chunk := os.read(key.fd, 1_048_576)) and len(received) < RESULT_BYTES_MAX:
-                        received += chunk
-                    else:
-                        raise EOFError("the process exited without a result")
-        return received
+    def request(
+        self,
+        message: object,
+        response_type: type[_Response],
+        timeout_s: float,
+        is_canceled: Callable[[], bool],
+    ) -> _Response:
+        """Send a message and wait for its response. After any of `PIPE_ERRORS`, the caller must call `close`."""
+        with self._lock:
+            self.start()
+            process: Any = self._process
+            pipe = RequestPipe(process.stdin.fileno(), process.stdout.fileno(), bytes_max=RESULT_BYTES_MAX)
+            return pipe.request(
+                message, response_type, timeout_s, lambda: self._is_shut_down or is_canceled()
+            )
 
     def shut_down(self) -> None:
         """Kill the subprocess and never start it again. A job that another thread is running fails."""

@@ -7,8 +7,7 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 
-import msgspec
-
+from comity.libraries.os_utils.request_pipe import PIPE_ERRORS, RequestPipe, ResponsePipe
 from comity.steps.dbt.follow_ups import FollowUpRequest, FollowUpResponse
 
 
@@ -34,19 +33,22 @@ class FollowUpServer:
         with self._listener:
             while True:
                 connection, _ = self._listener.accept()
-                with suppress(OSError), connection, connection.makefile("rb") as stream:
-                    if not (line := stream.readline()):
+                with (
+                    suppress(OSError),
+                    connection,
+                    connection.makefile("rb") as incoming,
+                    connection.makefile("wb") as outgoing,
+                ):
+                    if not ResponsePipe(incoming, outgoing).answer(FollowUpRequest, self._handle):
                         return
-                    result = self._handle(msgspec.json.decode(line, type=FollowUpRequest))
-                    connection.sendall(msgspec.json.encode(result))
 
 
 def request_from_step(path: str, request: FollowUpRequest) -> FollowUpResponse | None:
     """Send a request and wait for its response, or return `None` if the step has ended."""
     try:
-        with socket.socket(socket.AF_UNIX) as connection, connection.makefile("rb") as stream:
+        # The pipe needs a separate descriptor for each direction.
+        with socket.socket(socket.AF_UNIX) as connection, connection.dup() as outgoing:
             connection.connect(path)
-            connection.sendall(msgspec.json.encode(request) + b"\n")
-            return msgspec.json.decode(stream.read(), type=FollowUpResponse)
-    except (OSError, msgspec.DecodeError):
+            return RequestPipe(outgoing.fileno(), connection.fileno()).request(request, FollowUpResponse)
+    except PIPE_ERRORS:
         return None

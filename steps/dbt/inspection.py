@@ -14,8 +14,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, Final
 
-import msgspec
-
+from comity.libraries.os_utils.request_pipe import ResponsePipe
 from comity.libraries.sql_tracing.dbt_dialects import DIALECTS
 from comity.libraries.sql_tracing.dbt_support import uses_python
 from comity.node.client import PermittedOutput
@@ -46,14 +45,10 @@ _STORED_ROWS: Final = (*_TABLES, "external")
 def serve_table_requests(adapter: Any, manifest: Any) -> None:
     """Answer each line of the standard input, until it is closed."""
     inspector = _TableInspector(adapter, manifest)
+    pipe = ResponsePipe(sys.stdin.buffer, sys.stdout.buffer, prefix=RESPONSE_PREFIX, enc_hook=str)
     # A DuckDB file is closed between requests, because the caller may have to open it too.
     with nullcontext() if inspector.file else adapter.connection_named(_CONNECTION_NAME):
-        for line in sys.stdin.buffer:
-            response = inspector.answer(msgspec.json.decode(line, type=TableRequest))
-            sys.stdout.buffer.write(
-                b"\n" + RESPONSE_PREFIX + msgspec.json.encode(response, enc_hook=str) + b"\n"
-            )
-            sys.stdout.buffer.flush()
+        pipe.serve(TableRequest, inspector.answer)
 
 
 def _build_placeholder_node(unique_id: str, profile: Any) -> Any:

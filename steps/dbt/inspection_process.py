@@ -6,20 +6,16 @@ import os
 import shutil
 import subprocess
 import sys
-from collections import deque
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final
 
-import msgspec
-
+from comity.libraries.os_utils.request_pipe import RequestPipe
 from comity.libraries.sql_tracing.dbt_environment import read_dbt_setting
 from comity.steps.dbt.inspection_messages import INSPECT_COMMAND, RESPONSE_PREFIX, TableRequest, TableResponse
 
-ERROR_LINES_MAX: Final = 4
-"""The number of dbt's last lines of output that explain why it exited."""
 _PARSE_CACHE: Final = "partial_parse.msgpack"
 
 
@@ -58,28 +54,25 @@ class InspectionProcess:
             env=os.environ | variables,
         )
         stack.callback(self._stop)
-        self._output = deque[str](maxlen=ERROR_LINES_MAX)
+        self._pipe = RequestPipe(
+            self._process.stdin.fileno(), self._process.stdout.fileno(), prefix=RESPONSE_PREFIX
+        )
         self._is_busy = False
 
     def send(self, request: TableRequest) -> TableResponse:
         """Send a request, and wait for its response. If dbt has exited, the response has an `error`."""
         self._is_busy = True
-        with suppress(BrokenPipeError):
-            self._process.stdin.write(msgspec.json.encode(request) + b"\n")
-            self._process.stdin.flush()
-        for line in self._process.stdout:
-            if line.startswith(RESPONSE_PREFIX):
-                self._is_busy = False
-                return msgspec.json.decode(line.removeprefix(RESPONSE_PREFIX), type=TableResponse)
-            if text := line.decode(errors="replace").strip():
-                self._output.append(text)
-        return TableResponse(error=f"dbt exited: {' '.join(self._output)}")
+        try:
+            response = self._pipe.request(request, TableResponse)
+        except EOFError:
+            return TableResponse(error=f"dbt exited: {' '.join(self._pipe.output)}")
+        self._is_busy = False
+        return response
 
     def _stop(self) -> None:
         if self._is_busy:
             self._process.kill()
-        with suppress(BrokenPipeError):
-            self._process.stdin.close()
+        self._process.stdin.close()
         with self._process.stdout as output:
             output.read()
         self._process.wait()

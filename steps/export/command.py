@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
-from comity.node.client import NodeError, NotFoundError, StepRequest
+from comity.node.client import NodeError, StepRequest
 from comity.node.client.connections import DEFAULT_OUTAGE_WAIT_S, resolve_outage_wait
 from comity.node.client.delivery_schemas import (
     EXPORT_ORCHESTRATOR,
@@ -104,11 +104,9 @@ class Export:
     def _create_source(self) -> Source:
         options = self._options
         if options.table:
-            from comity.steps.export.database_source import DatabaseSource
+            from comity.steps.export.table_source import TableSource
 
-            return DatabaseSource(
-                options.source, options.table, allows_hidden_rows=options.allows_hidden_rows
-            )
+            return TableSource(options.source, options.table, allows_hidden_rows=options.allows_hidden_rows)
         if not _has_table_suffix(options.source):
             raise ConfigError("--from must be a .csv or .parquet file. To read from a database, add --table.")
         return self._create_file_source(options.source, options.csv)
@@ -128,9 +126,9 @@ class Export:
                 f"The source of the list {entry.asset} must be a .csv or .parquet file, or the name of a table in"
                 " the --from database."
             )
-        from comity.steps.export.database_source import DatabaseSource
+        from comity.steps.export.table_source import TableSource
 
-        return DatabaseSource(self._options.source, entry.source, is_list=True)
+        return TableSource(self._options.source, entry.source, is_list=True)
 
     def run(self) -> None:
         """Send the export, and fill in `report`.
@@ -191,10 +189,6 @@ class Export:
                 inputs, is_ignored = find_source_record(
                     self.client, source, identity, source_asset, is_unrecorded=self._options.is_unrecorded
                 )
-        except NotFoundError:
-            raise ConfigError(
-                "The node is too old for `comity export`. Upgrade it to 0.8.0 or later."
-            ) from None
         except NodeError as exc:
             raise translate_node_error(ReadRefused, f"Cannot look up {identity.display}", exc) from exc
         destination = self._destination

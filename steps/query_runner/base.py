@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import select
 import shutil
 import sys
@@ -14,6 +13,7 @@ from typing import Final
 
 import msgspec
 
+from comity.libraries.os_utils.request_pipe import take_standard_streams
 from comity.node.client import (
     MaterializationRequest,
     MaterializationResponse,
@@ -38,7 +38,7 @@ from comity.steps.lifecycle.errors import StepError
 from comity.steps.lifecycle.input_evidence import InputFacts
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.node_access.retrying_client import RetryingClient
-from comity.steps.query_runner.database_urls import DatabaseSource
+from comity.steps.query_runner.database_urls import DatabaseUrls
 from comity.steps.query_runner.partitions import DataUnreadableError
 from comity.steps.query_runner.project_loading import LazyProject
 from comity.steps.query_runner.sources import DataSource, ListSource, PartitionLookup, create_sources
@@ -104,7 +104,7 @@ class Runner:
             for path in settings.data
             if path.endswith(".py")
         ]
-        self._databases = DatabaseSource(self._is_canceled)
+        self._databases = DatabaseUrls(self._is_canceled)
         # Measure all of `steps`, because a subclass's code is in another package.
         self._context = measure_context(measure_code(Path(__file__).parents[1]))
         self._create_folder(Path(settings.folder))
@@ -166,7 +166,7 @@ class Runner:
                 compare_filter_lists(lifecycle, self._create_sources(first))
         return lifecycle.input_facts
 
-    def _create_sources(self, first: str) -> list[ListSource | DatabaseSource]:
+    def _create_sources(self, first: str) -> list[ListSource | DatabaseUrls]:
         paths = [path for path in (first, self._settings.results, *self._settings.data) if path]
         files = create_sources([path for path in paths if not path.endswith(".py")])
         return [*files, self._databases, *self._projects]
@@ -196,17 +196,11 @@ def _describe_node_error(error: NodeError) -> JobResult:
 
 def serve_jobs(kind: type[Runner]) -> None:
     """Answer the node's jobs until it closes the pipe or the runner is idle. The first argument has the settings."""
-    # Move the job and response pipes off the standard streams, so that libraries don't write to them.
-    jobs = os.fdopen(os.dup(0), "rb")
-    responses = os.fdopen(os.dup(1), "wb")
-    os.dup2(2, 1)
-    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+    pipe = take_standard_streams()
     runner = kind(msgspec.json.decode(sys.argv[1], type=RunnerSettings))
     try:
-        while select.select([jobs], [], [], IDLE_TIMEOUT_S)[0] and (line := jobs.readline()):
-            responses.write(
-                msgspec.json.encode(runner.handle_job(msgspec.json.decode(line, type=Job))) + b"\n"
-            )
-            responses.flush()
+        while select.select([pipe.incoming], [], [], IDLE_TIMEOUT_S)[0]:
+            if not pipe.answer(Job, runner.handle_job):
+                break
     finally:
         runner.close()

@@ -15,8 +15,9 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import Any, Final
 
+from comity.libraries.os_utils.request_pipe import POLL_INTERVAL_S
 from comity.node.client import PermittedOutput
-from comity.node.client.runner_pipe import POLL_INTERVAL_S, DatabaseLoginsJob, DatabaseVersion
+from comity.node.client.runner_pipe import DatabaseLoginsJob, DatabaseVersion
 from comity.protocol.bodies.engine_media_types import is_postgresql_table
 from comity.steps.enforcement.column_names import (
     find_filter_columns,
@@ -25,27 +26,20 @@ from comity.steps.enforcement.column_names import (
     match_known_names,
 )
 from comity.steps.engines.connections import ConnectedTable, connect_engine
-from comity.steps.engines.contents import measure_partition_as
+from comity.steps.engines.database_source import (
+    DatabaseSource,
+    list_postgresql_candidates,
+    open_database_source,
+)
 from comity.steps.engines.engine_base import Engine, EngineFailedError
 from comity.steps.engines.postgresql_snapshots import connect_read_only
-from comity.steps.engines.table import Table, TableName
+from comity.steps.engines.table import Table
 from comity.steps.query_runner.sources import CANDIDATE_TABLES_MAX, PartitionLookup
 from comity.steps.storage.content_digest import TABLE_CONTENT_MEDIA_TYPE
 from comity.steps.storage.interfaces import FileError, FileMissingError
 from comity.steps.tables.arrow import pa
 from comity.steps.tables.formats import UnhashableError, build_unwritable_error
 
-_CANDIDATES_SQL: Final = """
-select nspname, relname from pg_class join pg_namespace n on n.oid = relnamespace
-where relkind in ('r', 'p', 'v', 'm', 'f') and nspname !~ '^(pg_|information_schema$)'
-  and (lower(relname) = lower({asset}) or starts_with(reverse(lower({recorded})), reverse(lower('.' || relname))))
-order by starts_with(reverse({recorded}), reverse('.' || nspname || '.' || relname)) desc, nspname, relname
-limit {limit}
-"""
-"""The query for the tables that have the recorded table's name or the asset's name, with the recorded table first.
-
-It compares the end of the recorded name instead of splitting that name, because each part may contain dots.
-"""
 _DETECT_DISCONNECT_SQL: Final = """
 select set_config(name, '1000', true) from pg_settings
 where name = 'client_connection_check_interval' and version() ilike '%linux%'
@@ -61,7 +55,7 @@ _PARTITION_HINT: Final = (
 )
 
 
-class DatabaseSource:
+class DatabaseUrls:
     """The PostgreSQL databases in which to look for an asset's data.
 
     `read` returns an Arrow batch reader, which is valid until the next call to `read` or `release`.
@@ -134,22 +128,14 @@ class DatabaseSource:
         self, engine: Engine, request: PartitionLookup, version: DatabaseVersion, stack: ExitStack
     ) -> Any:
         """Return a reader for the first table that matches the record, and leave its transaction open on `stack`."""
-        sql = _CANDIDATES_SQL.format(
-            asset=engine.quote_literal(request.path[-1]),
-            recorded=engine.quote_literal(version.table_name),
-            limit=CANDIDATE_TABLES_MAX,
-        )
-        with engine.open_read_transaction("Cannot list the tables"):
-            names: list[TableName] = engine.run(sql)
+        names = list_postgresql_candidates(engine, request.path[-1], version.table_name, CANDIDATE_TABLES_MAX)
         problems: list[str] = []
         for name in names:
             target = ConnectedTable(engine, name, Table(name, engine.connection))
             try:
                 with ExitStack() as snapshot:
-                    snapshot.enter_context(target.open_snapshot(hide_values=True))
-                    # A commit would make the server compute all unread rows of an abandoned cursor.
-                    snapshot.callback(engine.connection.rollback)
-                    reader = self._open_verified_reader(target, request, version)
+                    source = snapshot.enter_context(open_database_source(target, self._is_canceled))
+                    reader = self._open_verified_reader(source, request, version)
                     stack.push(snapshot.pop_all())
                     return reader
             except (FileError, UnhashableError) as exc:
@@ -161,41 +147,34 @@ class DatabaseSource:
         raise FileError("; ".join(problems) or missing)
 
     def _open_verified_reader(
-        self, target: ConnectedTable, request: PartitionLookup, version: DatabaseVersion
+        self, source: DatabaseSource, request: PartitionLookup, version: DatabaseVersion
     ) -> Any:
-        engine = target.engine
-        engine.run(_DETECT_DISCONNECT_SQL)
-        for partition_filter in target.list_partition_filters(request.partition, self._partition_column):
-            if self._is_canceled():
-                raise FileError("The call was canceled.")
-            rows = target.build_partition_subquery(partition_filter)
-            # Count first, because hashing may load the rows, and the wrong table can have any size.
-            if version.rows is not None and engine.count_rows(rows) != version.rows:
-                continue
-            if request.matches_record(measure_partition_as(target, partition_filter, version.media_type)):
-                self._partition_column = next(iter(partition_filter), "")
-                reader = engine.open_row_reader(_select_needed_columns(engine, rows, request))
-                batches = self._iter_batches(target, reader)
-                return pa.RecordBatchReader.from_batches(reader.schema, batches)
-        raise FileError(
-            f"The rows of {target} differ from the record{_PARTITION_HINT if request.partition else ''}"
+        target = source.target
+        target.engine.run(_DETECT_DISCONNECT_SQL)
+        found = source.find_partition(
+            request.partition,
+            version.media_type,
+            lambda hashed: request.matches_record(hashed.content),
+            self._partition_column,
+            version.rows,
         )
+        if found is None:
+            hint = _PARTITION_HINT if request.partition else ""
+            raise FileError(f"The rows of {target} differ from the record{hint}")
+        self._partition_column = found.column
+        rows = target.build_partition_subquery(found.partition_filter)
+        reader = source.open_reader(_select_needed_columns(target.engine, rows, request))
+        return pa.RecordBatchReader.from_batches(reader.schema, self._iter_batches(reader))
 
-    def _iter_batches(self, target: ConnectedTable, reader: Any) -> Iterator[Any]:
-        with suppress(EngineFailedError), target.engine.translate_errors(""):
-            for batch in reader:
-                if self._is_canceled():
-                    break
-                target.engine.require_valid_snapshot()
-                yield batch
-            else:
-                target.engine.require_valid_snapshot()
-                self.release()
-                return
-        raise build_unwritable_error(
-            "data_unreadable",
-            "The database stopped sending the table's rows, or replaced the table. Try again.",
-        )
+    def _iter_batches(self, reader: Any) -> Iterator[Any]:
+        try:
+            yield from reader
+        except EngineFailedError:
+            raise build_unwritable_error(
+                "data_unreadable",
+                "The database stopped sending the table's rows, or replaced the table. Try again.",
+            ) from None
+        self.release()
 
 
 def _select_needed_columns(engine: Engine, rows: str, request: PartitionLookup) -> str:

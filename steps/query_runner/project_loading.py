@@ -16,6 +16,7 @@ from typing import Final, cast
 
 import msgspec
 
+from comity.libraries.os_utils.request_pipe import PIPE_ERRORS
 from comity.node.client import NodeClient, ReadResponse
 from comity.node.client.connections import HOME_VARIABLE
 from comity.node.client.runner_pipe import JobProcess, RunnerSettings
@@ -50,22 +51,8 @@ class ProjectProcessError(ComityError):
 
 
 class _ProjectProcess(JobProcess):
-    def _spawn(self) -> subprocess.Popen[bytes]:
-        # The runner's standard error may be a file in the node directory.
-        return subprocess.Popen(  # noqa: S603  # the command is Comity's own
-            self._command,
-            bufsize=0,
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.DEVNULL,
-            env=self._environment,
-            cwd="/",
-            start_new_session=True,
-        )
-
-    def exchange(self, message: object, timeout_s: float, is_canceled: Callable[[], bool]) -> Reply:
-        line = self._send_and_receive(msgspec.json.encode(message), timeout_s, is_canceled)
-        return msgspec.json.decode(line, type=Reply)
+    # The runner's standard error may be a file in the node directory.
+    _stderr = subprocess.DEVNULL
 
     def start(self) -> None:
         # Don't replace a process that has exited, because the new one wouldn't have loaded the project.
@@ -192,14 +179,14 @@ class LazyProject:
         """Send a message, answer the process's questions, and return its result."""
         process = cast("_ProjectProcess", self._process)
         try:
-            reply = process.exchange(message, timeout_s, self._is_canceled)
+            reply = process.request(message, Reply, timeout_s, self._is_canceled)
             while reply.content or reply.header or reply.needs_partner_assets:
                 if reply.needs_partner_assets:
                     response: object = self._client.list_partner_assets(out_of_date=True, complete=True)
                 else:
                     response = answer(reply)
-                reply = process.exchange(response, timeout_s, self._is_canceled)
-        except (OSError, EOFError, RecursionError, msgspec.DecodeError) as exc:
+                reply = process.request(response, Reply, timeout_s, self._is_canceled)
+        except PIPE_ERRORS as exc:
             status = self.close()
             problem = f"did not respond within {timeout_s:g} s" if isinstance(exc, TimeoutError) else ""
             problem = problem or f"failed with exit status {status} ({exc})"

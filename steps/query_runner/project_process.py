@@ -12,10 +12,11 @@ import sys
 import traceback
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, Final, Literal, NoReturn
+from typing import Any, Final, Literal, NoReturn, TypeAlias
 
 import msgspec
 
+from comity.libraries.os_utils.request_pipe import take_standard_streams
 from comity.node.client import PartnerAsset, ReadResponse
 from comity.node.client.runner_pipe import ExtractTableSpec
 from comity.protocol.errors import ConfigError
@@ -72,6 +73,9 @@ class Release(msgspec.Struct, tag=True):
     """A request to close the project's Dagster instance and resources."""
 
 
+_Message: TypeAlias = Restart | Load | Read | HashList | Fetch | Release
+
+
 class Reply(msgspec.Struct, omit_defaults=True):
     """A result, or one of three questions that the runner answers in its next message. None of it is trusted.
 
@@ -97,49 +101,42 @@ class Reply(msgspec.Struct, omit_defaults=True):
 
 class _ProjectServer:
     def __init__(self) -> None:
-        # Replace the standard streams, so that the project's code doesn't use the pipes.
-        self._messages = os.fdopen(os.dup(0), "rb")
-        self._replies = os.fdopen(os.dup(1), "wb")
-        os.dup2(2, 1)
-        os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+        self._pipe = take_standard_streams()
         self._project: Any = None
         self._table: Any = None
         self._streams: dict[int, Iterator[bytes]] = {}
 
     def serve(self) -> None:
-        while line := self._messages.readline():
-            message = msgspec.json.decode(line, type=Restart | Load | Read | HashList | Fetch | Release)
-            known_modules = set(sys.modules) if isinstance(message, Load) else None
-            try:
-                reply = self._handle(message)
-            except (Exception, SystemExit) as exc:  # noqa: BLE001  # the project's own code may raise anything
-                origin = traceback.extract_tb(exc.__traceback__)[-1]
-                reply = Reply(error=f"{type(exc).__name__} at {origin.filename}:{origin.lineno}: {exc}")
-            if known_modules is not None:
-                # Read `__dict__` directly, because accessing an attribute of a lazy module triggers an import.
-                modules = [sys.modules[name] for name in sys.modules.keys() - known_modules]
-                files = (getattr(module, "__dict__", {}).get("__file__") for module in modules)
-                reply.modules = [file for file in files if isinstance(file, str)]
-            self._send(reply)
+        self._pipe.serve(_Message, self._reply)
 
-    def _send(self, reply: Reply) -> None:
-        self._replies.write(msgspec.json.encode(reply) + b"\n")
-        self._replies.flush()
+    def _reply(self, message: _Message) -> Reply:
+        known_modules = set(sys.modules) if isinstance(message, Load) else None
+        try:
+            reply = self._handle(message)
+        except (Exception, SystemExit) as exc:  # noqa: BLE001  # the project's own code may raise anything
+            origin = traceback.extract_tb(exc.__traceback__)[-1]
+            reply = Reply(error=f"{type(exc).__name__} at {origin.filename}:{origin.lineno}: {exc}")
+        if known_modules is not None:
+            # Read `__dict__` directly, because accessing an attribute of a lazy module triggers an import.
+            modules = [sys.modules[name] for name in sys.modules.keys() - known_modules]
+            files = (getattr(module, "__dict__", {}).get("__file__") for module in modules)
+            reply.modules = [file for file in files if isinstance(file, str)]
+        return reply
 
     def _ask(self, question: Reply, answer_type: Any) -> Any:
-        self._send(question)
-        return msgspec.json.decode(self._messages.readline(), type=answer_type)
+        self._pipe.send(question)
+        return msgspec.json.decode(self._pipe.incoming.readline(), type=answer_type)
 
     def _restart(self, message: Restart) -> NoReturn:
         confine_project(message.access, message.runner_pid)
         if not os.access(message.python, os.X_OK):
             raise ConfigError(f"Cannot run {message.python}. Correct `python` under [agents] in node.toml.")
-        self._send(Reply())
-        os.dup2(self._messages.fileno(), 0)
-        os.dup2(self._replies.fileno(), 1)
+        self._pipe.send(Reply())
+        os.dup2(self._pipe.incoming.fileno(), 0)
+        os.dup2(self._pipe.outgoing.fileno(), 1)
         os.execv(message.python, [message.python, "-P", "-m", MODULE_NAME])  # noqa: S606  # the process is confined
 
-    def _handle(self, message: Restart | Load | Read | HashList | Fetch | Release) -> Reply:
+    def _handle(self, message: _Message) -> Reply:
         if isinstance(message, Restart):
             self._restart(message)
         if isinstance(message, Load):

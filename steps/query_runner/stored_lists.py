@@ -11,7 +11,7 @@ from comity.node.client.runner_pipe import DatabaseVersion, ExtractTableSpec
 from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.lifecycle.stored_lists import ListCopy, RecordedList
-from comity.steps.query_runner.database_urls import DatabaseSource
+from comity.steps.query_runner.database_urls import DatabaseUrls
 from comity.steps.query_runner.sources import ListSource, PartitionLookup
 from comity.steps.storage.samples_and_previews import IN_PLACE
 
@@ -20,7 +20,7 @@ class _TableHashedError(BaseException):
     """Ends a database source's search at the first table that it hashes, before any row is sent."""
 
 
-def compare_filter_lists(lifecycle: StepLifecycle, sources: Sequence[ListSource | DatabaseSource]) -> None:
+def compare_filter_lists(lifecycle: StepLifecycle, sources: Sequence[ListSource | DatabaseUrls]) -> None:
     """Add the state of each list that a step relies on to its input facts."""
     for asset in lifecycle.own_filter_lists:
         recorded = RecordedList(lifecycle.client, lifecycle.response, asset)
@@ -29,18 +29,18 @@ def compare_filter_lists(lifecycle: StepLifecycle, sources: Sequence[ListSource 
 
 
 def _iter_copies(
-    recorded: RecordedList, sources: Sequence[ListSource | DatabaseSource]
+    recorded: RecordedList, sources: Sequence[ListSource | DatabaseUrls]
 ) -> Iterator[ListCopy | None]:
     for source in sources:
         # A project's own code may raise anything.
         with suppress(Exception, SystemExit):
-            if isinstance(source, DatabaseSource):
+            if isinstance(source, DatabaseUrls):
                 yield _hash_recorded_table(source, recorded)
             else:
                 yield from source.iter_list_copies(recorded.asset, recorded.record)
 
 
-def _hash_recorded_table(source: DatabaseSource, recorded: RecordedList) -> ListCopy | None:
+def _hash_recorded_table(source: DatabaseUrls, recorded: RecordedList) -> ListCopy | None:
     """Hash the PostgreSQL table that a list was written to. Another table with its name may be the list's source."""
     dataset = recorded.record.dataset
     if dataset is None or not dataset.namespace.startswith("postgres://"):

@@ -8,8 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-import msgspec
-
+from comity.libraries.os_utils.request_pipe import ResponsePipe
 from comity.node.client.runner_pipe import FileCheckJob
 from comity.steps.share_checks.file_checks import run_check_job
 
@@ -30,10 +29,7 @@ def _limit_resources() -> None:
 
 def main() -> None:
     _limit_resources()
-    for line in sys.stdin.buffer:
-        result = run_check_job(msgspec.json.decode(line, type=FileCheckJob))
-        sys.stdout.buffer.write(msgspec.json.encode(result) + b"\n")
-        sys.stdout.buffer.flush()
+    ResponsePipe(sys.stdin.buffer, sys.stdout.buffer).serve(FileCheckJob, run_check_job)
 
 
 if __name__ == "__main__":

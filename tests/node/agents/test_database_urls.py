@@ -21,7 +21,7 @@ from comity.node.client.runner_pipe import DatabaseLoginsJob, DatabaseVersion, E
 from comity.node.node_dir.config import read_config
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.errors import ConfigError
-from comity.steps.query_runner.database_urls import DatabaseSource
+from comity.steps.query_runner.database_urls import DatabaseUrls
 from comity.steps.query_runner.sources import PartitionLookup
 from comity.steps.storage.interfaces import FileError
 from comity.steps.tables.formats import UnwritableError
@@ -98,7 +98,7 @@ class Warehouse:
     @contextmanager
     def open_source(self, asset, *urls, password=""):
         """Yield a function that reads an asset as the runner does."""
-        source = DatabaseSource(lambda: False)
+        source = DatabaseUrls(lambda: False)
         source.logins = DatabaseLoginsJob(list(urls), password)
 
         def verify_input(digest, size):

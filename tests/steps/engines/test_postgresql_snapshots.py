@@ -13,7 +13,7 @@ from comity.steps.engines.contents import measure_for_verification
 from comity.steps.engines.engine_base import EngineUnavailableError
 from comity.steps.engines.reading import load_and_measure_partition
 from comity.steps.engines.step_written_tables import TableStateBeforeStep, inspect_table_after_step
-from comity.steps.export.database_source import DatabaseSource
+from comity.steps.export.table_source import TableSource
 from comity.steps.tables.formats import UnwritableError
 from query_publishing import UNRESTRICTED_PERMIT, capture_publish_refusal, publish_and_read
 from study_coalitions import wait_until_truthy
@@ -101,7 +101,7 @@ class Database:
             return load_and_measure_partition(target, {}, "")[1]["id"].to_pylist()
 
     def export(self, **options):
-        source = DatabaseSource(self.url, f"{self.schema}.t", **options)
+        source = TableSource(self.url, f"{self.schema}.t", **options)
         with source.open_snapshot():
             return source.open_reader().read_all()["id"].to_pylist()
 
@@ -158,7 +158,7 @@ def test_reload_that_was_rolled_back_does_not_stop_a_read(database):
 
 def test_export_source_can_be_opened_again_and_sees_new_rows(database):
     database.run("alter table base rename to t; grant select on t to {s}")
-    source = DatabaseSource(database.url, f"{database.schema}.t")
+    source = TableSource(database.url, f"{database.schema}.t")
     for expected in (3, 6):
         with source.open_snapshot():
             assert source.open_reader().read_all().num_rows == expected

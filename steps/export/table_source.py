@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Generator, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import cached_property
 from itertools import permutations
 from typing import Any, Final
@@ -11,8 +11,13 @@ from typing import Any, Final
 from comity.node.client import CodedReason
 from comity.node.client.step_schemas import DatasetLocation
 from comity.node.client.stored_data_schemas import WriteEvidence
-from comity.steps.engines.connections import ConnectedTable, PartitionFilter
-from comity.steps.engines.contents import measure_partition_as
+from comity.steps.engines.connections import ConnectedTable
+from comity.steps.engines.database_source import (
+    DatabaseSource,
+    HashedPartition,
+    UnverifiedRowsError,
+    open_database_source,
+)
 from comity.steps.engines.engine_base import PARTIAL_LIST, HiddenRowsRefusal
 from comity.steps.engines.reading import is_table_media_type
 from comity.steps.engines.step_written_tables import is_view
@@ -34,7 +39,7 @@ _PARTIAL_SOURCE: Final = HiddenRowsRefusal(
 )
 
 
-class DatabaseSource(Source):
+class TableSource(Source):
     """A table or view. If it has a record, every row must belong to a recorded partition.
 
     Args:
@@ -55,7 +60,6 @@ class DatabaseSource(Source):
         self._is_view = False
         self._dataset_name = ""
         self._partition_column = ""
-        self._hashed: dict[str, tuple[PartitionFilter, str, MeasuredVersion]] = {}
         self._stored_tables: list[Any] = []
 
     @contextmanager
@@ -95,25 +99,17 @@ class DatabaseSource(Source):
             yield
         finally:
             # The next snapshot must not use this one's connection, hashes, or rows.
-            vars(self).pop("_target", None)
-            self._hashed.clear()
+            vars(self).pop("_source", None)
             self._stored_tables.clear()
             # Nothing was written, so a lost connection no longer matters.
             with suppress(Exception):
                 self._stack.close()
 
     @cached_property
-    def _target(self) -> ConnectedTable:
+    def _source(self) -> DatabaseSource:
         """The table, in a transaction that starts only now, so that nothing is locked during a wait for a permit."""
         target = self._stack.enter_context(self._connect())
-        self._stack.enter_context(target.open_snapshot(hide_values=True))
-        if target.engine.dialect == "postgresql":
-            # A commit would make the server compute all unread rows of an abandoned cursor.
-            self._stack.callback(target.engine.connection.rollback)
-        return target
-
-    def _translate_errors(self, target: ConnectedTable) -> AbstractContextManager[None]:
-        return target.engine.translate_errors(f"Cannot read {target}", hide_values=True)
+        return self._stack.enter_context(open_database_source(target))
 
     def to_input_asset(self, lifecycle: StepLifecycle, location: AssetLocation) -> InputAsset[Any]:
         name = location.name
@@ -129,16 +125,18 @@ class DatabaseSource(Source):
         def measure_partition(partition: str) -> tuple[MeasuredVersion, object]:
             if not media_type:
                 return UNBOUND, None
-            with self._translate_errors(self._target):
-                for partition_filter in self._target.list_partition_filters(
-                    partition, self._partition_column
-                ):
-                    measured = measure_partition_as(self._target, partition_filter, media_type)
-                    self._hashed[partition] = partition_filter, media_type, measured
-                    if partition_filter and lifecycle.compare_with_record(name, partition, measured).admitted:
-                        (self._partition_column,) = partition_filter
-                        break
-            return self._hashed[partition][2], None
+
+            def is_match(hashed: HashedPartition) -> bool:
+                # The whole table comes last. The step compares it with the record, and reports any difference.
+                if not hashed.partition_filter:
+                    return True
+                return lifecycle.compare_with_record(name, partition, hashed.content).admitted
+
+            found = self._source.find_partition(partition, media_type, is_match, self._partition_column)
+            if found is None:
+                raise _build_changed_error(f"{self._table} doesn't contain {location.asset.name}")
+            self._partition_column = found.column
+            return found.content, None
 
         return ProjectStoreInput(name, measure_partition, partners=location.is_partner_asset)
 
@@ -167,32 +165,18 @@ class DatabaseSource(Source):
     def open_reader(self) -> Any:
         if self._stored_tables:
             return pa.concat_tables(self._stored_tables).to_reader()
-        target = self._target
-        with self._translate_errors(target):
-            self._require_only_recorded_rows()
-            reader = target.engine.open_row_reader(target.sql)
-        return pa.RecordBatchReader.from_batches(reader.schema, self._iter_batches(reader))
+        try:
+            reader = self._source.open_reader()
+        except UnverifiedRowsError as exc:
+            raise _build_changed_error(str(exc)) from None
+        return pa.RecordBatchReader.from_batches(reader.schema, _iter_batches(reader))
 
-    def _require_only_recorded_rows(self) -> None:
-        filters = [partition_filter for partition_filter, _, _ in self._hashed.values()]
-        target = self._target
-        is_partitioned = bool(filters) and all(filters)
-        if is_partitioned and target.engine.has_rows(target.build_other_rows_subquery(filters, target.sql)):
-            raise _build_changed_error(f"{target} has rows that belong to no recorded partition")
 
-    def _iter_batches(self, reader: Any) -> Iterator[Any]:
-        target = self._target
-        with self._translate_errors(target):
-            for batch in reader:
-                target.engine.require_valid_snapshot()
-                yield batch
-            target.engine.require_valid_snapshot()
-            if target.engine.has_snapshots:
-                return
-            self._require_only_recorded_rows()
-            for partition_filter, media_type, measured in self._hashed.values():
-                if measure_partition_as(target, partition_filter, media_type).digest != measured.digest:
-                    raise _build_changed_error(f"{target} changed while it was being read")
+def _iter_batches(reader: Any) -> Iterator[Any]:
+    try:
+        yield from reader
+    except UnverifiedRowsError as exc:
+        raise _build_changed_error(str(exc)) from None
 
 
 def _build_changed_error(problem: str) -> ReadRefused:
