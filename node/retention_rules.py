@@ -93,6 +93,7 @@ class TableRetentionRule:
 _COALITION_DIRECTORY: Final = "coalitions/[0-9a-f]{32}"
 _KEY: Final = r"\.(pem|pub\.json)"
 _STORE: Final = r"store(-[0-9a-f]{32})?\.sqlite3"
+_NODE_DATABASE: Final = r"store-node\.sqlite3"
 SHARED_KEY: Final = r"shared-[a-z][a-z0-9_]{0,63}(\.[0-9a-f]{32})?\.secret"
 """The file name of a shared key includes its purpose and its coalition. Keys from earlier Comity releases have no
 coalition in the name.
@@ -126,6 +127,8 @@ FILES: Final = (
     FileRetentionRule(
         _STORE, "database", "changes", pruning="changes", new_key="changes", withdrawal="changes"
     ),
+    FileRetentionRule(_NODE_DATABASE, "database", "returns", withdrawal="changes"),
+    FileRetentionRule(rf"{_NODE_DATABASE}\.damaged-.+", "left out", "lost", "it has been replaced"),
     FileRetentionRule(
         r"agents\.sqlite3", "database", "returns", "it has what agents asked, and no rows that they got"
     ),
@@ -138,7 +141,7 @@ FILES: Final = (
     ),
     FileRetentionRule(r"rules\.sha256", "left out", "anew", "only a local node has it"),
     FileRetentionRule(r"(governed\.json|has-run)", "left out", "anew", per_coalition=True),
-    FileRetentionRule(r"protected-relations\.jsonl", "left out", "anew", "it is derived from the store"),
+    FileRetentionRule(r"protected-relations\.jsonl", "left out", "anew", "it is derived from a database"),
     FileRetentionRule(r"leases\.json", "left out", "lost", "running steps request them again"),
     FileRetentionRule(r"extracts/.+", "left out", "lost", "they hold rows", withdrawal="erased"),
     FileRetentionRule(
@@ -193,7 +196,9 @@ FILES: Final = (
     FileRetentionRule(r"workers/.+", "left out", "lost", "a token may have been revoked since the backup"),
     # Runtime files, and temporary files left behind by a killed process
     FileRetentionRule(r"node\.sock|process\.lock|\.signed-successors\.json\.lock", "left out", "anew"),
-    FileRetentionRule(rf"({_STORE}|agents\.sqlite3)(\.lock|-wal|-shm|-journal)", "left out", "anew"),
+    FileRetentionRule(
+        rf"({_STORE}|{_NODE_DATABASE}|agents\.sqlite3)(\.lock|-wal|-shm|-journal)", "left out", "anew"
+    ),
     FileRetentionRule(r"((keys|tokens)/)?\.gitignore", "left out", "anew"),
     FileRetentionRule(r"(.+/)?\..+\.[0-9a-f]{16}|subjects/.+\.part|\..+\.partial", "left out", "lost"),
 )
@@ -253,7 +258,9 @@ TABLES: Final = {
     "ballots_recalled": TableRetentionRule("renewed"),
     "carried_over": TableRetentionRule("renewed"),
 }
-"""The tables in each store, plus `requests` in `agents.sqlite3`. SQL conditions refer to their own table as `pruned`.
+"""The tables in each store and in the node-wide database, plus `requests` in `agents.sqlite3`.
+
+SQL conditions refer to their own table as `pruned`.
 """
 
 

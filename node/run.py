@@ -8,8 +8,8 @@ worker thread, the peer connections, and the servers.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Generator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from pathlib import Path
@@ -30,7 +30,6 @@ from comity.node.api.http_server import serve_on_socket
 from comity.node.api.leases import LeaseQueue
 from comity.node.api.share_service import ShareService
 from comity.node.api.withdrawal_period_expiry import expire_withdrawal_periods
-from comity.node.client.problems import join_sentences
 from comity.node.clock import Clock, RestartedClock, SystemClock
 from comity.node.coalition.asset_coverage import load_coverage, write_coverage_file
 from comity.node.coalition.invitations import InvitationServer, InvitingCoalition
@@ -38,7 +37,6 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.covered_assets import CoalitionCoverage
 from comity.node.core.evidence_fetching import run_evidence_fetching
 from comity.node.core.gossip_task import GossipTask
-from comity.node.core.node_state import STATE_UNAVAILABLE_NOTICE, NodeState
 from comity.node.core.outside_witness import OutsideWitness
 from comity.node.core.peers import PeerTracker
 from comity.node.core.service import CoalitionService
@@ -46,7 +44,7 @@ from comity.node.core.witnessing import WitnessTask
 from comity.node.core.worker_thread import LANE, WorkerThread
 from comity.node.intents.execution.list_indexes import cache_baseline_comparisons
 from comity.node.maintenance.coalition_store_repair import repair_coalition_stores
-from comity.node.maintenance.misplaced_state import move_misplaced_state
+from comity.node.maintenance.node_database import open_node_database
 from comity.node.node_dir.data_keys import ensure_data_secret
 from comity.node.node_dir.metrics_token import read_metrics_token
 from comity.node.node_dir.node_directory import NodeDirectory
@@ -59,7 +57,6 @@ from comity.node.startup import (
     describe_coalition_error,
     open_core,
     open_cores,
-    open_main_store,
     read_joined_coalition,
     read_node_directory,
     update_covered_assets_file,
@@ -122,11 +119,12 @@ def create_libp2p_transport(directory: NodeDirectoryContents, handler: RequestHa
     reconnect_libp2p_logger(directory.config.log_level)
     # This generator only spreads out reconnection attempts, so it does not need to be secure.
     rng = Random()  # noqa: S311
+    coalition = directory.file.coalition
+    if coalition is None:
+        raise ConfigError("The coalition file has no epoch.")
     gossip = None
-    if directory.config.gossip and directory.file.coalition is not None:
-        gossip = GossipSettings(
-            build_coalition_topic(directory.file.coalition), int(SystemClock().get_precise_time() * 1e9)
-        )
+    if directory.config.gossip:
+        gossip = GossipSettings(build_coalition_topic(coalition), int(SystemClock().get_precise_time() * 1e9))
     return Libp2pTransport(
         directory.transport_seed,
         (directory.config.listen,) if directory.config.listen else (),
@@ -134,7 +132,7 @@ def create_libp2p_transport(directory: NodeDirectoryContents, handler: RequestHa
         rng,
         security=directory.config.security,
         gossip=gossip,
-        coalition=directory.file.coalition,
+        coalition=coalition,
         proxy=build_peer_connector(directory.home.path, directory.config),
         relays_files=directory.config.relay_tables,
     )
@@ -168,7 +166,7 @@ async def run_node(
     Raises:
         `ConfigError`: if the node cannot start because the port or socket is in use, the clock is wrong, or a key does
             not match.
-        `StoreError`: if the disk failed or another process has locked the store.
+        `StoreError`: if the disk failed, another process has locked a store, or the node-wide database is unusable.
     """
     try:
         manager = readiness or SystemdNotifier()
@@ -215,9 +213,6 @@ async def _run_with_restarts(
     open_stores: list[Store] = []
     requests = AgentRequestStore(directory.home.agent_requests, directory.config.agents_days * DAY_S)
     failed: dict[NodeDirectory, str] = {}
-    failed_stores: set[Path] = set()
-    # These outlive a restart.
-    shared = (requests, failed, failed_stores)
     stop_requested: trio.Event | None = None
 
     def open_tracked_store(path: Path) -> Store:
@@ -249,8 +244,24 @@ async def _run_with_restarts(
                 # after a crash.
                 node: _Node | None = None
                 try:
+                    database = await worker.run(
+                        partial(
+                            open_node_database, open_tracked_store, directory.home, directory.config.store
+                        )
+                    )
+                    database.on_commit = metrics.commit_seconds.observe
                     async with trio.open_nursery() as nursery:
-                        node = _Node(directory, worker, metrics, nursery, clock, open_tracked_store, *shared)
+                        node = _Node(
+                            directory,
+                            worker,
+                            metrics,
+                            nursery,
+                            clock,
+                            open_tracked_store,
+                            database,
+                            requests,
+                            failed,
+                        )
                         await serve_until_stopped(node, signals)
                 except Exception:
                     if node is None or not node.is_restart_requested:
@@ -293,8 +304,6 @@ class _Node:
 
     Attributes:
         failed: The coalitions that have failed since this process started, each with the reason.
-        failed_stores: The databases that have failed since this process started.
-        _detached_store: The main store, if it is open only for the node-wide state, without its coalition.
         _unavailable: The unavailable coalitions, each with the modification time of its `coalition.toml`. The node
             tries to open a coalition again when that file changes.
     """
@@ -305,11 +314,10 @@ class _Node:
     nursery: trio.Nursery
     clock: Clock
     make_store: StoreFactory
+    node_database: Store
     agent_requests: AgentRequestStore
     failed: dict[NodeDirectory, str]
-    failed_stores: set[Path]
     is_restart_requested: bool = False
-    _detached_store: Store | None = None
     _unavailable: dict[NodeDirectory, tuple[CoalitionCoverage, int]] = field(
         default_factory=dict[NodeDirectory, tuple[CoalitionCoverage, int]]
     )
@@ -331,12 +339,11 @@ class _Node:
         return next(iter(self._services.values()))
 
     @property
-    def main_home(self) -> NodeDirectory:
-        """The location of the first coalition that the node joined, whose store also has the node-wide state."""
-        return NodeDirectory(self.directory.home.path)
+    def node_database_path(self) -> Path:
+        return self.directory.home.resolve_node_database_path(self.directory.config.store)
 
     def open_coalition(self, directory: NodeDirectoryContents) -> CoalitionCore:
-        return open_core(self.make_store, self.clock, self.metrics, directory)
+        return open_core(self.make_store, self.clock, self.metrics, directory, self.node_database)
 
     async def start(self, make_transport: TransportFactory) -> None:
         """Open every coalition and then start the servers, so that no step is decided until all policies are loaded."""
@@ -347,8 +354,6 @@ class _Node:
             await self.worker.run(partial(self._register_core, directory, core)): directory
             for directory, core in cores
         }
-        with self._restart_on_store_error():
-            await self.worker.run(self._attach_node_state)
         for home, problem in unavailable.items():
             await self.worker.run(partial(self._mark_unavailable, home, problem))
         await self.worker.run(partial(repair_coalition_stores, self.first_service.core))
@@ -361,48 +366,20 @@ class _Node:
         )
         self.first_service.core.coalitions.agent_requests = self.agent_requests
         self.nursery.start_soon(self.runners.run)
-        # This is the only coalition in which the node gossips with nodes that run earlier Comity releases.
-        primary_service = next(
-            (
-                other
-                for other in services
-                if not (other.core.is_sole_member or services[other].is_former_coalition)
-            ),
-            self.first_service,
-        )
-        handler = instrument_handler(primary_service.handle_request, self.metrics)
-        transport = InstrumentedTransport(make_transport(services[primary_service], handler), self.metrics)
-        await self._start_coalition(services.pop(primary_service), primary_service, transport)
+        handler = instrument_handler(self.first_service.handle_request, self.metrics)
+        transport = InstrumentedTransport(make_transport(services[self.first_service], handler), self.metrics)
+        await self._start_coalition(services.pop(self.first_service), self.first_service, transport)
         for service, directory in services.items():
             await self._start_coalition(directory, service)
         self.invitations.resume()
         # A withdrawal period may have expired while the node was down.
-        await expire_withdrawal_periods(primary_service, self.directory.home)
+        await expire_withdrawal_periods(self.first_service, self.directory.home)
         await self._start_servers()
         self._servers_started.set()
         self.nursery.start_soon(self._poll_for_joined_coalitions)
         self.nursery.start_soon(self.sharing.run_reconciliation_loop, self.first_service)
         self.nursery.start_soon(self.sharing.uploads.run)
         self.nursery.start_soon(self.sharing.partner_terms.poll, lambda: self._services)
-
-    def _attach_node_state(self) -> None:
-        """Give all coalitions the state in the main store, if it can be opened. This runs on the worker thread.
-
-        Raises:
-            `StoreError`: if a store fails while misplaced rows are being moved. The state is then unavailable.
-        """
-        core = self.first_service.core
-        path = self.main_home.resolve_store_path(self.directory.config.store)
-        service = self._services.get(self.main_home)
-        if service is None and self._detached_store is None and path not in self.failed_stores:
-            self._detached_store = open_main_store(self.make_store, path)
-        store = service.core.store if service is not None else self._detached_store
-        core.coalitions.node_state = NodeState(store or core.store, is_available=store is not None)
-        try:
-            move_misplaced_state(core)
-        except StoreError:
-            core.coalitions.node_state = NodeState(core.store, is_available=False)
-            raise
 
     def _register_core(self, directory: NodeDirectoryContents, core: CoalitionCore) -> CoalitionService:
         """Add an opened coalition to the running node, and return the `CoalitionService` that serves it.
@@ -426,8 +403,6 @@ class _Node:
 
         This runs on the worker thread.
         """
-        if home == self.main_home and not self.first_service.core.coalitions.node_state.is_available:
-            problem = join_sentences(problem, STATE_UNAVAILABLE_NOTICE)
         coverage = msgspec.structs.replace(load_coverage(home), problem=problem)
         self._unavailable[home] = coverage, _get_coalition_file_mtime(home)
         self.first_service.core.coalitions.unavailable = [
@@ -438,23 +413,17 @@ class _Node:
         with suppress(ConfigError):
             write_coverage_file(home, coverage)
 
-    @contextmanager
-    def _restart_on_store_error(self) -> Generator[None]:
-        try:
-            yield
-        except StoreError as exc:
-            self._restart_without(self.main_home, exc)
-            raise
-
     def _restart_without(self, home: NodeDirectory, error: Exception) -> None:
         """Restart the node without a coalition that has failed, if the node has another working coalition.
 
         Normally, the failed coalition is the one whose task raised the error. A `StoreError` is an exception, because
         one coalition's task can use another coalition's store. In that case, the file path in the error message
-        identifies the failed coalition.
+        identifies the failed coalition. If the node-wide database failed, no coalition can continue.
         """
         cause = _unwrap_exception_group(error)
         if isinstance(cause, StoreError):
+            if str(self.node_database_path) in str(cause):
+                return
             files = (
                 (
                     coalition_home,
@@ -463,7 +432,7 @@ class _Node:
                         coalition_home.governed_assets_file,
                     ),
                 )
-                for coalition_home in (*self._services, self.main_home)
+                for coalition_home in self._services
             )
             home = next(
                 (
@@ -473,8 +442,6 @@ class _Node:
                 ),
                 home,
             )
-            if str(store_path := home.resolve_store_path(self.directory.config.store)) in str(cause):
-                self.failed_stores.add(store_path)
         remaining_cores = [
             other.core
             for coalition_home, other in self._services.items()
@@ -611,11 +578,9 @@ class _Node:
                 ):
                     continue
                 self.failed.pop(home, None)
-                self.failed_stores.discard(home.resolve_store_path(self.directory.config.store))
                 # Shield this, so that a canceled request cannot leave a core without its tasks.
                 with trio.CancelScope(shield=True):
-                    with self._restart_on_store_error():
-                        opened = await self.worker.run(partial(self._open_additional_coalition, home))
+                    opened = await self.worker.run(partial(self._open_additional_coalition, home))
                     if opened:
                         await self.worker.run(partial(repair_coalition_stores, self.first_service.core))
                         await self._start_coalition(*opened)
@@ -628,10 +593,6 @@ class _Node:
 
         This runs on the worker thread.
         """
-        if home == self.main_home and self._detached_store is not None:
-            with suppress(StoreError):
-                self._detached_store.close()
-            self._detached_store = None
         try:
             for service in self._services.values():
                 update_covered_assets_file(service.core)
@@ -639,10 +600,8 @@ class _Node:
             service = self._register_core(directory, self.open_coalition(directory))
         except Exception as exc:  # noqa: BLE001  a corrupt store can raise any error
             log.error("coalition_not_opened", detail=describe_coalition_error(exc))  # noqa: TRY400  the message gives the reason
-            self._attach_node_state()
             self._mark_unavailable(home, describe_coalition_error(exc))
             return None
-        self._attach_node_state()
         return directory, service
 
     async def _poll_for_joined_coalitions(self) -> None:
@@ -668,7 +627,10 @@ class _Node:
         return MetricsExporter(
             self.metrics,
             self.first_service,
-            stores=lambda: [home.resolve_store_path(self.directory.config.store) for home in self._services],
+            stores=lambda: [
+                self.node_database_path,
+                *(home.resolve_store_path(self.directory.config.store) for home in self._services),
+            ],
             queue=lambda: self.worker.pending_count,
             known_peers=lambda: sum(
                 components.transport.known_peer_count for components in self._components.values()

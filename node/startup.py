@@ -41,6 +41,7 @@ from comity.node.intents.execution.recipient_observations import apply_signed_re
 from comity.node.maintenance.audit_mode_signing import SignedAuditMode
 from comity.node.maintenance.disk_revert import is_key_stopped_by_revert, record_revert_as_restore
 from comity.node.maintenance.proposal_files import resume_proposals
+from comity.node.maintenance.state_migration import finish_migration
 from comity.node.node_dir.config import Config, read_config
 from comity.node.node_dir.keystore import derive_salt_key, load_seed
 from comity.node.node_dir.node_directory import NODE_KEY, TRANSPORT_KEY, NodeDirectory
@@ -161,11 +162,18 @@ def read_joined_coalition(first: NodeDirectoryContents, home: NodeDirectory) -> 
 
 
 def open_core(
-    make_store: Callable[[Path], Store], clock: Clock, metrics: Metrics, directory: NodeDirectoryContents
+    make_store: Callable[[Path], Store],
+    clock: Clock,
+    metrics: Metrics,
+    directory: NodeDirectoryContents,
+    node_database: Store | None = None,
 ) -> CoalitionCore:
     """Open a coalition's store and build its core, which is the part of the node that serves that coalition.
 
     This runs on the worker thread.
+
+    Args:
+        node_database: The node-wide database, which a command that only signs records doesn't need.
 
     Raises:
         `ConfigError`: under the same conditions as `build_core`. The store is closed again.
@@ -178,9 +186,10 @@ def open_core(
         if _is_store_empty(store) and _has_run_before(directory):
             log.warning("store_made_anew", store=str(path))
             store.mark_as_copy(clock.now())
-            store.mark_as_replacement()
+        if node_database is not None:
+            finish_migration(node_database, directory.home, store)
         store.on_commit = metrics.commit_seconds.observe
-        core = build_core(directory, store, clock, metrics)
+        core = build_core(directory, store, clock, metrics, node_database)
         if directory.home.coalition_dir_name and not directory.home.run_marker.exists():
             write_file(directory.home.run_marker, b"")
         update_covered_assets_file(core)
@@ -189,23 +198,6 @@ def open_core(
             store.close()
         raise
     return core
-
-
-def open_main_store(make_store: Callable[[Path], Store], path: Path) -> Store | None:
-    """Open the store of an unavailable first coalition for its node-wide state, or return `None` if it is unusable."""
-    # An empty store doesn't have the state, and creating one would hide that the real store is missing.
-    if not path.is_file() or not path.stat().st_size:
-        return None
-    try:
-        store = make_store(path)
-    except Exception:  # noqa: BLE001  a corrupt store can raise any error
-        return None
-    with suppress(StoreError):
-        if not _is_store_empty(store):
-            return store
-    with suppress(StoreError):
-        store.close()
-    return None
 
 
 def open_cores(
@@ -330,7 +322,11 @@ def _has_run_before(directory: NodeDirectoryContents) -> bool:
 
 
 def build_core(
-    directory: NodeDirectoryContents, store: Store, clock: Clock, metrics: Metrics | None = None
+    directory: NodeDirectoryContents,
+    store: Store,
+    clock: Clock,
+    metrics: Metrics | None = None,
+    node_database: Store | None = None,
 ) -> CoalitionCore:
     """Build the core that serves one coalition on top of its store, and load the records from the coalition file.
 
@@ -382,7 +378,8 @@ def build_core(
         )
     except VerificationError as exc:
         raise ConfigError(f"{directory.home.coalition} failed verification: {exc}") from exc
-    core.coalitions.node_state = NodeState(store, is_available=not directory.home.coalition_dir_name)
+    core.coalitions.node_state = NodeState(node_database)
+    core.coalitions.first_joined = None if directory.home.coalition_dir_name else core
     core.was_disk_reverted, core.key_renewal_command = has_stopped, format_renew_command(directory.home)
     admission = core.admit_records(record for record in file.records if record.header.kind != "epoch")
     if admission.rejected:

@@ -17,7 +17,6 @@ from comity.node.access_checks.request import AccessKind, AccessRequest, UnmetCo
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import CodedReason
 from comity.node.core.core import CoalitionCore
-from comity.node.core.node_state import build_state_unavailable_error
 from comity.node.derived_state.assets import is_asset_governed, require_governance
 from comity.node.derived_state.file_checks import explain_unserved_file, list_shared_columns
 from comity.node.derived_state.filter_lists import collect_applied_restrictions, get_filter_list_ids
@@ -154,9 +153,6 @@ def check_no_protection_lost_by_rename(request: AccessRequest[AccessKind]) -> It
     for asset in dict.fromkeys(version.body.asset for _, version in request.versions):
         if not (others := list_shares_to_compare(request.core, asset)):
             continue
-        if not request.core.coalitions.node_state.is_available:
-            yield UnmetCondition.from_refusal(build_state_unavailable_error(), asset)
-            continue
         # A request can have thousands of partitions, and evaluating them all would delay votes.
         distinct = {
             _build_comparison_key(core, version): (core, version)
@@ -198,9 +194,6 @@ def check_restore_is_confirmed(request: AccessRequest[AccessKind]) -> Iterator[U
 
 def check_file_was_checked(request: AccessRequest[AccessKind]) -> Iterator[UnmetCondition]:
     """Yield an unmet condition for each shared file that differs from its record, or lacks a required check."""
-    if not request.core.coalitions.node_state.is_available:
-        yield UnmetCondition.from_refusal(build_state_unavailable_error())
-        return
     for core, version in request.versions:
         if text := explain_unserved_file(core, version, requires_full_check=request.requires_full_check):
             yield UnmetCondition(CodedReason("share_check_failed", message=text), core, version.body.asset)

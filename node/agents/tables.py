@@ -130,8 +130,6 @@ class QueryTable:
         ]
         path = AssetName.from_id(self.asset).path
         terms = list(map(convert_obligation_for_step, common_obligations))
-        groups = [term for term in terms if term.code == "min_group_rows" and "columns" in term.parameters]
-        others = [term for term in terms if term not in groups]
         classes = collect_upstream_classes(self.asset, self.versions.values())
         stored = {
             version.body.partition: _describe_database_version(core, version)
@@ -142,11 +140,10 @@ class QueryTable:
             path,
             is_own,
             list(self.versions),
-            others,
+            terms,
             self.list_columns(),
-            groups,
-            classes,
-            stored,
+            upstream_classes=classes,
+            database_versions=stored,
         )
 
     def build_type_lookup(self, permitted: PermittedOutput, realm: str) -> TableToDescribe | None:
@@ -182,7 +179,7 @@ def _describe_database_version(
     core: CoalitionCore, version: VerifiedRecord[MaterializationRecord]
 ) -> DatabaseVersion:
     body = version.body
-    relation = find_version_relation(core, version) if core.coalitions.node_state.is_available else None
+    relation = find_version_relation(core, version)
     name = ""
     if relation is not None:
         name = relation.name if relation.adapter == "postgres" else ""

@@ -15,6 +15,7 @@ from typing import Annotated, Final, Literal
 import msgspec
 import structlog
 import trio
+from starlette.requests import Request
 from starlette.responses import Response
 
 from comity.libraries.sql_tracing.dbt_declaration_schemas import DbtDeclarationsRequest
@@ -149,8 +150,8 @@ routes = create_role_routes("bridge")
 
 
 @routes.post("/steps", StepResponse)
-async def submit_step(at: NodeContextParam, body: StepRequest) -> Response:
-    """Submit a step's intent, or return the matching existing intent."""
+async def submit_step(at: NodeContextParam, body: StepRequest, http_request: Request) -> Response:
+    """Submit a step's intent, or return the matching existing intent. The body must include `unloaded`."""
     note_stop = partial(note_stopped_step, at.core, "check", body.run, body.step)
     note_lists = partial(note_refused_lists, at.core, at.dependencies.home, body)
     assets = list[str]()
@@ -158,6 +159,7 @@ async def submit_step(at: NodeContextParam, body: StepRequest) -> Response:
         # A worker can't add entries about the assets outside its scope.
         await at.authorize_request(body)
         assets = [output.asset for output in body.outputs]
+        _require_current_client(await http_request.body())
         response = await _decide_step(at, body)
     except RequestRefusedError as exc:
         # A client repeats its request after a server error.
@@ -173,6 +175,18 @@ async def submit_step(at: NodeContextParam, body: StepRequest) -> Response:
     elif response.left_out:
         await at.service.call(note_refused_outputs, at.core, response)
     return build_json_response(response)
+
+
+def _require_current_client(body: bytes) -> None:
+    """Refuse a step from before 0.8.0, which would skip checks that the node relies on. Later steps send `unloaded`."""
+    if "unloaded" in msgspec.json.decode(body, type=dict[str, msgspec.Raw]):
+        return
+    raise RequestRefusedError(
+        "form_invalid",
+        "The step's request has no `unloaded` field, so it comes from a version of Comity before 0.8.0.",
+        422,
+        'Upgrade Comity in the step\'s environment. If you build the request yourself, add `"unloaded": []`.',
+    )
 
 
 async def _decide_step(at: RequestContext, body: StepRequest) -> StepResponse:
@@ -443,14 +457,16 @@ async def record_materialization(at: NodeContextParam, body: MaterializationRequ
                 workload=at.workload,
                 files=sharing.files if is_shared() else None,
             )
-        # Do this even without an OpenLineage endpoint, because an input that is ever reported without its location
-        # remains a separate dataset.
-        lineage_outbox.save_dataset_locations(at.core, body, response)
-        for output, recorded in zip((body, *body.also), (response, *response.also), strict=False):
-            if output.view_sources is not None:
-                remember_view(at.core, bytes.fromhex(recorded.actuation), output.view_sources)
-            if output.build is not None:
-                remember_build(at.core, home, bytes.fromhex(recorded.actuation), output.build)
+        # One transaction syncs the disk once, however many partitions were recorded.
+        with at.core.coalitions.node_state.open_batch(durable=True):
+            # Do this even without an OpenLineage endpoint, because an input that is ever reported without its location
+            # remains a separate dataset.
+            lineage_outbox.save_dataset_locations(at.core, body, response)
+            for output, recorded in zip((body, *body.also), (response, *response.also), strict=False):
+                if output.view_sources is not None:
+                    remember_view(at.core, bytes.fromhex(recorded.actuation), output.view_sources)
+                if output.build is not None:
+                    remember_build(at.core, home, bytes.fromhex(recorded.actuation), output.build)
         response = replace(
             response, warnings=check_new_version_classified(at.core, asset, bytes.fromhex(response.actuation))
         )

@@ -176,7 +176,6 @@ async def plan_adoptions(at: NodeContextParam, body: AdoptionPlanRequest) -> Res
     if at.worker is not None:
         # A plan depends on the records of upstream assets, which may be outside a worker's scope.
         raise RequestRefusedError("outside_of_token", "Run `comity adopt` on the node's machine.")
-    at.core.coalitions.node_state.require_available()
     realm = await at.service.call(predict_environment, at.core, body.credential, "")
     planner = await at.service.call(AdoptionPlanner, at.core, at.dependencies.home, body.graph, realm)
     plans = _map_incrementally(planner.plan_adoption, body.candidates)

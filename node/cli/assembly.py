@@ -29,7 +29,7 @@ COMMAND_FOLDERS: Final = {
 }
 """The folder that contains each command. The command's module is named after the command."""
 _EXTRA_MODULES: Final = {
-    "node": ("node_status", "node_backup", "node_doctor", "node_prune"),
+    "node": ("node_status", "node_backup", "node_doctor", "node_prune", "node_replace_state"),
     "coalition": ("coalition_invite", "coalition_changes", "coalition_proposals"),
     "credential": ("credential_certify",),
     "policy": ("policy_confirm_list",),
@@ -59,8 +59,6 @@ def build_app(names: Collection[str]) -> typer.Typer:
     app.callback()(_declare_global_options)
     for name in names:
         app.add_typer(_load_command(name))
-    if "audit-mode" in names:
-        app.add_typer(_load_command("audit-mode"), name="observe")
     return app
 
 

@@ -192,7 +192,9 @@ class CoreRegistry(Generic[C]):
     def __init__(self, first: C) -> None:
         self._cores = [first]
         self.node_state = NodeState(first.store)
-        """The state that belongs to no particular coalition."""
+        """The state that belongs to no particular coalition. Only simulations leave it in a coalition's store."""
+        self.first_joined: C | None = first
+        """The core of the first coalition that the node joined, or `None` while that coalition is unavailable."""
         self.unavailable: Sequence[CoalitionCoverage] = ()
         """The coalitions in the node directory that the node could not open, or had to close. They have no core."""
         self.addresses: dict[bytes, dict[str, tuple[str, ...]]] = {}
@@ -202,6 +204,7 @@ class CoreRegistry(Generic[C]):
         """The recipients that were refused a copy or a key since the node started, keyed by asset and partition."""
 
     def add(self, core: C) -> None:
+        self.first_joined = self.first_joined or core.coalitions.first_joined
         core.coalitions = self
         # Replace the list instead of appending to it, because the event loop may be reading it.
         self._cores = [*self._cores, core]

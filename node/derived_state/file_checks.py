@@ -1,7 +1,7 @@
 """Looks up whether the node has checked a shared version's file, and whether that file is the one in the record.
 
 The node saves a *marker* for every upload. A file without a marker was uploaded before Comity 0.7.0, or its marker was
-lost with the node's main store. The functions that read markers raise `governance_missing` while it is unavailable.
+lost with the node-wide database.
 
 Spec: docs/spec/sharing.md.
 """

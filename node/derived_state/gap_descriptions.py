@@ -6,7 +6,6 @@ from typing import Final, Literal, TypeAlias
 
 from comity.node.client.stored_data_schemas import GapKind, RecordGap
 from comity.node.core.core import CoalitionCore
-from comity.node.core.node_state import build_state_unavailable_error
 from comity.node.derived_state.assets import format_local_asset_name
 from comity.node.derived_state.versions import Version, is_adopted, is_sent_by_export
 from comity.node.messages.escaping import quote_for_shell
@@ -43,12 +42,6 @@ def describe_view_gap(core: CoalitionCore, view: Version, source: str, change: G
         first = f"Materialize {other} first, or adopt it if it is external."
     advice = f"Materialize {name} again, and select any intermediate views in the same run. {first}"
     return RecordGap("view_source", source, message, advice)
-
-
-def describe_unreadable_facts(core: CoalitionCore, version: Version, kind: GapKind) -> RecordGap:
-    error = build_state_unavailable_error()
-    message = f"It is unknown whether {format_version_label(core, version)} has changed. {error.message}"
-    return RecordGap(kind, version.body.asset, message, error.hint)
 
 
 def describe_gap(core: CoalitionCore, version: Version, kind: GapReason) -> RecordGap:

@@ -23,12 +23,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import list_effective_heads
 from comity.node.derived_state.assets import is_asset_governed, resolve_asset_id
 from comity.node.derived_state.audit_mode_records import parse_audit_mode_records
-from comity.node.derived_state.gap_descriptions import (
-    GapReason,
-    describe_gap,
-    describe_unreadable_facts,
-    describe_view_gap,
-)
+from comity.node.derived_state.gap_descriptions import GapReason, describe_gap, describe_view_gap
 from comity.node.derived_state.inspections import was_found_overwritten
 from comity.node.derived_state.unfinished_starts import has_unfinished_start
 from comity.node.derived_state.versions import (
@@ -87,10 +82,6 @@ def find_record_gaps(
     """
     if version.member != core.identity.member:
         return []
-    if not core.coalitions.node_state.is_available and _needs_facts(core, version):
-        # Released clients reject unknown kinds, so this uses the kind of gap that can't be ruled out.
-        kind: GapKind = "view_source" if version.body.content.bound_by else "lost_write"
-        return [describe_unreadable_facts(core, version, kind)]
     overwrites = list(_iter_overwrites(core, version, known))
     gaps = [describe_gap(core, version, kind) for kind in overwrites]
     changes = dict[str, GapReason](_iter_changed_sources(core, version, known))

@@ -64,7 +64,7 @@ def find_dbt_model(core: CoalitionCore, asset: str, realm: str) -> str:
 def is_known_table(core: CoalitionCore, version: Version) -> bool:
     """Check whether dbt reported a partition's latest version as a relation that stores rows and not a query."""
     state = core.coalitions.node_state
-    relation = find_version_relation(core, version) if state.is_available else None
+    relation = find_version_relation(core, version)
     if relation is None or is_known_view(core, version):
         return False
     row = state.find(RelationRow, version.header.realm, relation.key)
@@ -275,5 +275,5 @@ def find_dataset_location(
 ) -> DatasetLocation | None:
     """Return where the newest version of a partition was written, or `None` if the node doesn't know."""
     state = core.coalitions.node_state
-    dataset = state.find(DatasetRow, realm, asset, partition) if state.is_available else None
+    dataset = state.find(DatasetRow, realm, asset, partition)
     return DatasetLocation(dataset.namespace, dataset.name) if dataset is not None else None

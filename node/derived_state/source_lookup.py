@@ -49,7 +49,6 @@ def find_recorded_sources(core: CoalitionCore, request: SourceLookupRequest) -> 
 def _iter_recorded_locations(core: CoalitionCore) -> Iterator[tuple[str, DatasetLocation]]:
     """Yield where each partition was last written, and every relation that dbt has built a model into."""
     state = core.coalitions.node_state
-    state.require_available()
     realm = get_default_environment(core)
     for dataset in state.find_all(DatasetRow, realm):
         yield dataset.asset, DatasetLocation(dataset.namespace, dataset.name)

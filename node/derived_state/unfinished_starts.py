@@ -30,9 +30,7 @@ def has_unfinished_start(core: CoalitionCore, version: Version, except_intent: b
     ignored = {body.intent, except_intent}
     if any(iter_unfinished_starts(core, slot, since, ignored)):
         return True
-    state = core.coalitions.node_state
-    # While the state is unavailable, a version in a database table has a blocking gap anyway.
-    relation = state.find(VersionRelationRow, *slot[:3]) if state.is_available else None
+    relation = core.coalitions.node_state.find(VersionRelationRow, *slot[:3])
     if relation is None or relation.generation != body.generation:
         return False
     # dbt writes in place, so a job without a lease that started during this version's build may have finished later.

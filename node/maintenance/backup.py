@@ -21,7 +21,7 @@ import secrets
 import shutil
 import tarfile
 from collections.abc import Callable, Generator, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import IO, Final
@@ -30,14 +30,15 @@ import msgspec
 
 from comity import __version__
 from comity.node.coalition.coalition_file import read_coalition_file
+from comity.node.maintenance.node_database import describe_missing_database, is_database_lost
 from comity.node.node_dir.config import Config, read_config, write_config
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.private_files import OWNER_ONLY, read_file, require_no_device, sync_folder
 from comity.node.node_dir.sealing_secrets import build_sealing_backup_files, install_backed_up_secrets
 from comity.node.retention_rules import FILES, find_file_retention_rule
 from comity.node.signing.context import now
-from comity.node.store.snapshot import check_store_integrity, write_store_snapshot
-from comity.protocol.errors import ConfigError
+from comity.node.store.snapshot import check_store_integrity, hold_store_snapshot, write_store_snapshot
+from comity.protocol.errors import ConfigError, StoreError
 
 MANIFEST_NAME: Final = "backup.json"
 FORMAT_VERSION: Final = 1
@@ -105,7 +106,7 @@ def write_backup(
 
     Raises:
         `ConfigError`: if the directory has no node or no coalition, or the target already exists or can't be written.
-        `StoreError`: if the store can't be read or is corrupt.
+        `StoreError`: if a database can't be read or is corrupt, or the node-wide database is lost.
     """
     home, config = NodeDirectory(home.path), read_config(home.config)
     if not home.list_coalitions_including_damaged():
@@ -131,11 +132,7 @@ def write_backup(
         for name, data in (small_files | sealing_files).items():
             (folder / name).parent.mkdir(parents=True, exist_ok=True)
             (folder / name).write_bytes(data)
-        for name, database in _list_databases(home, config):
-            on_progress("copying the store")
-            write_store_snapshot(database, folder / name)
-            on_progress("verifying the copy")
-            check_store_integrity(folder / name)
+        _copy_databases(home, config, folder, on_progress)
         on_progress("writing the backup")
         paths = {path.relative_to(folder).as_posix(): path for path in folder.rglob("*") if path.is_file()}
         # An index is written to disk before any record refers to it, and never changes afterward.
@@ -191,22 +188,31 @@ def _get_backup_rule(name: str) -> str:
     return rule.backup if rule is not None else "left out"
 
 
-def _list_databases(home: NodeDirectory, config: Config) -> list[tuple[str, Path]]:
-    """Return the name and path of each database to back up, in the order in which to copy them.
+def _copy_databases(home: NodeDirectory, config: Config, folder: Path, on_progress: ProgressCallback) -> None:
+    """Copy a node's databases into `folder`, under their default names, and verify the copies."""
+    on_progress("copying the store")
+    # These databases refer to intents, so copying them first ensures that the backup contains those intents.
+    for name, path in _find_files_by_backup_rule(home, "database").items():
+        if not name.startswith("store"):
+            write_store_snapshot(path, folder / name)
 
-    The databases of signed records come last. The other databases refer to intents, and this order ensures that the
-    backup contains those intents even if the node is running.
-    """
-    stores = {
-        coalition_home.store.name: coalition_home.resolve_store_path(config.store)
-        for coalition_home in home.list_coalitions()
-    }
-    others = {
-        name: path
-        for name, path in _find_files_by_backup_rule(home, "database").items()
-        if not name.startswith("store")
-    }
-    return [(name, path) for name, path in (others | stores).items() if path.exists()]
+    # The node-wide rows describe the latest versions, so their copy must be neither older nor newer than the records.
+    node_database = home.resolve_node_database_path(config.store)
+    node_database_copy = folder / home.node_database.name
+    store_copies: list[Path] = []
+    with ExitStack() as stack:
+        if node_database.exists():
+            stack.enter_context(hold_store_snapshot(node_database, node_database_copy))
+        for coalition_home in home.list_coalitions():
+            if (store := coalition_home.resolve_store_path(config.store)).exists():
+                store_copies.append(folder / coalition_home.store.name)
+                write_store_snapshot(store, store_copies[-1])
+
+    on_progress("verifying the copy")
+    for copy in folder.glob("*.sqlite3"):
+        check_store_integrity(copy)
+    if is_database_lost(node_database_copy, store_copies):
+        raise StoreError(describe_missing_database(node_database))
 
 
 def _iter_small_files(home: NodeDirectory, config: Config) -> Iterator[tuple[str, Path]]:

@@ -286,13 +286,42 @@ def check_store_file(context: DoctorContext) -> list[DoctorFinding]:
         return [build_ok_finding("store", "The store is in use by the running node.")]
     if not path.exists():
         return [build_ok_finding("store", "The store will be created when the node first starts.")]
+    return _check_permissions(path) or [_check_store_schema(path)]
+
+
+def check_node_database(context: DoctorContext) -> list[DoctorFinding]:
+    """Report a stopped node's node-wide database if it is lost, damaged, or not private."""
+    from comity.node.maintenance.node_database import RECOVERY_ADVICE, describe_missing_database
+    from comity.node.store.state_rows import MIGRATED_FACT, READY_FACT
+
+    if context.config is None or context.is_responding or context.is_up:
+        return []
+    path = context.home.resolve_node_database_path(context.config.store)
+    if path.exists():
+        try:
+            if READY_FACT.name in _read_store_metadata(path):
+                return _check_permissions(path)
+        except sqlite3.Error as exc:
+            problem = f"Can't read the node-wide database {path} ({exc}). {RECOVERY_ADVICE}"
+            return [build_error_finding("store", problem)]
+
+    # A node that hasn't run this version of Comity yet has no such database.
+    for coalition in context.home.list_coalitions_including_damaged():
+        # `check_store_file` reports a store that can't be read.
+        with suppress(sqlite3.Error):
+            if MIGRATED_FACT.name in _read_store_metadata(coalition.resolve_store_path(context.config.store)):
+                return [build_error_finding("store", describe_missing_database(path))]
+    return []
+
+
+def _check_permissions(path: Path) -> list[DoctorFinding]:
     if stat.S_IMODE(path.stat().st_mode) & (stat.S_IRWXG | stat.S_IRWXO):
         return [
             build_error_finding(
                 "store", f"{path} is accessible to other users.", f"chmod 600 {quote_for_shell(path)}"
             )
         ]
-    return [_check_store_schema(path)]
+    return []
 
 
 def _check_store_schema(path: Path) -> DoctorFinding:
@@ -405,4 +434,5 @@ CHECKS: Final = (
     check_metrics_token,
     check_disk_space,
     check_store_file,
+    check_node_database,
 )

@@ -328,7 +328,7 @@ class Config:
         TomlFormat(f"a file path ({_PATH_FORMAT})", _parse_path),
         (
             "The database file that stores all records, relative to the node directory. Only one process"
-            " can use it at a time."
+            " can use it at a time. The node's other stores and its node-wide database are next to this file."
         ),
     ] = Path("store.sqlite3")
     log_level: Annotated[
@@ -712,7 +712,8 @@ class Config:
 
 
 _TABLES: Final = ("agents", "login", "notify", "openlineage", "page", "results", "wait", "witness", "workers")
-_NEWER_TABLES: Final = ("agents", "login", "openlineage", "results", "witness", "workers")
+_APPENDED_TABLES: Final = ("agents", "login", "openlineage", "results", "witness", "workers")
+"""The tables that users append to the file. TOML forbids repeating a table, so unused ones are commented out."""
 DELETED_SETTINGS: Final[Mapping[str, str]] = {
     "results.python": "the node reads results for approvers with its own interpreter",
     "stop_on_opt_out_loss": "a step always fails if its opt-out list has an unconfirmed loss",
@@ -953,9 +954,7 @@ def format_config(config: Config) -> str:
                 for f in fields(config)
                 if _get_toml_key_path(f.name)[0] == table
             )
-            # Comment out unused newer tables, because earlier releases reject a file with a table that they don't
-            # recognize.
-            lines.append(f"[{table}]" if is_set or table not in _NEWER_TABLES else f"# [{table}]")
+            lines.append(f"[{table}]" if is_set or table not in _APPENDED_TABLES else f"# [{table}]")
         lines += _wrap_comment(
             " ".join(annotation for annotation in annotations if isinstance(annotation, str))
         )

@@ -188,6 +188,11 @@ class NodeDirectory:
             first if self.folder == self.path else first.with_stem(f"{first.stem}-{self.coalition_dir_name}")
         )
 
+    def resolve_node_database_path(self, configured: Path) -> Path:
+        """Return the path of the node-wide database, which is next to the `store` path from the settings."""
+        first = self.path / configured
+        return first.with_stem(f"{first.stem}-node")
+
     @property
     def quoted_path(self) -> str:
         """The directory's path, quoted as a single shell argument for use in commands that are shown to users."""
@@ -207,6 +212,10 @@ class NodeDirectory:
     @property
     def store(self) -> Path:
         return self.resolve_store_path(Path("store.sqlite3"))
+
+    @property
+    def node_database(self) -> Path:
+        return self.resolve_node_database_path(Path("store.sqlite3"))
 
     @property
     def run_marker(self) -> Path:

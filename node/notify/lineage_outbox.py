@@ -110,7 +110,7 @@ def save_dataset_locations(
 ) -> None:
     """Save where newly recorded versions were written, so that OpenLineage events can name their datasets."""
     state = core.coalitions.node_state
-    with state.open_batch():
+    with state.open_batch(durable=True):
         for output_request, output_response in zip(
             (request, *request.also), (response, *response.also), strict=False
         ):

@@ -51,8 +51,6 @@ time.
 """
 _COPIED_KEY: Final = "copied"
 """The metadata key for the time at which the store was detected to be a copy. Only copies have this key."""
-_REPLACEMENT_KEY: Final = "replacement"
-"""The metadata key that only a store that was created in place of a lost one has."""
 
 
 class Database:
@@ -72,7 +70,6 @@ class Database:
         incarnation: 16 random bytes that identify this instance of the store. Peers remember how far they have read
             this node's records, and those positions are valid only while this value stays the same.
         copied_at: the Unix time at which this store was detected to be a copy, or 0 if it is not a copy.
-        is_replacement: whether this store started empty in place of a lost store.
 
     Raises:
         StoreError: if the disk failed or the file is unusable. The file is unusable if another process has it open,
@@ -112,7 +109,6 @@ class Database:
             undo.callback(self._writer.close)
             self.incarnation = self._initialize_store(on_upgrade_progress)
             self.copied_at = int(self._read_metadata(_COPIED_KEY) or 0)
-            self.is_replacement = bool(self._read_metadata(_REPLACEMENT_KEY))
             self._reader = self._connect()
             undo.callback(self._reader.close)
             self._reader.execute("PRAGMA query_only=ON")
@@ -125,11 +121,6 @@ class Database:
             self._write_metadata("incarnation", (incarnation := secrets.token_bytes(INCARNATION_BYTES)).hex())
         self.copied_at = at
         self.incarnation = incarnation
-
-    def mark_as_replacement(self) -> None:
-        with self.open_batch(durable=True):
-            self._write_metadata(_REPLACEMENT_KEY, "1")
-        self.is_replacement = True
 
     # Opening and closing
 
@@ -202,7 +193,7 @@ class Database:
 
     def _read_metadata(self, name: str) -> str:
         row = self._execute(sql_statements.METADATA_VALUE, name=name).fetchone()
-        if row is None and name in (_COPIED_KEY, _REPLACEMENT_KEY):
+        if row is None and name == _COPIED_KEY:
             return ""
         if row is None:
             raise StoreError(f"The store {self.path} is missing its `{name}` metadata.")

@@ -65,7 +65,7 @@ _PARTITIONS_PER_QUERY: Final = 200
 
 
 class Store(Database):
-    """The database in which a node stores its records and local state for one coalition.
+    """The database in which a node stores its records and local state for one coalition, or its node-wide state.
 
     Raises:
         StoreError: from any method, if the disk failed or the file is not this node's store. The node then stops.

@@ -13,6 +13,7 @@ from urllib.parse import quote
 
 from comity.node.store.rows import decode_record_row
 from comity.node.store.sql_statements import RECORDS_BY_KIND, add_conditions
+from comity.node.store.state_rows import FactRow
 from comity.node.store.translated_errors import StoreErrorTranslator
 from comity.protocol.errors import StoreError
 from comity.protocol.serialization.envelope import SignedRecord
@@ -38,6 +39,34 @@ def write_store_snapshot(store: Path, target: Path) -> None:
         if copy.execute("PRAGMA table_info(facts)").fetchall():
             copy.execute("UPDATE facts SET value = ? WHERE name = 'opened'", (_NOT_OPENED,))
         copy.commit()
+
+
+@contextmanager
+def hold_store_snapshot(store: Path, target: Path) -> Generator[None, None, None]:
+    """Copy a store to a new file after the `with` block, as the store was when the block began.
+
+    This lets the block copy another store as of nearly the same moment. Writers are not blocked.
+
+    Raises:
+        StoreError: if the store doesn't exist, or the new file can't be written.
+    """
+    with open_read_only(store) as connection:
+        # A transaction's first read determines which commits it sees.
+        connection.execute("BEGIN")
+        connection.execute("SELECT count(*) FROM sqlite_master").fetchall()
+        yield
+        with StoreErrorTranslator(target), closing(sqlite3.connect(target)) as copy:
+            connection.backup(copy)
+            copy.execute("PRAGMA journal_mode=DELETE")
+            copy.execute("VACUUM")
+
+
+def has_fact(store: Path, fact: FactRow) -> bool:
+    """Check whether a store's file has a fact about itself. A file without tables has none."""
+    with open_read_only(store) as connection:
+        if not connection.execute("PRAGMA table_info(facts)").fetchall():
+            return False
+        return bool(connection.execute("SELECT 1 FROM facts WHERE name = ?", (fact.name,)).fetchall())
 
 
 def check_store_integrity(store: Path) -> None:

@@ -38,7 +38,23 @@ class NodeRow(TableRow, frozen=True):
     """The base class for a row that belongs to the whole node. Access it only through `node/core/node_state.py`."""
 
     protects_data: ClassVar[bool] = True
-    """Whether overlooking a row could remove a protection. If so, reads fail while the main store is unavailable."""
+    """Whether overlooking a row could remove a protection. If so, saving the row syncs it to disk."""
+
+
+class FactRow(TableRow, frozen=True):
+    """A fact about the database file itself."""
+
+    table = "facts"
+    name: str
+    value: str
+
+
+READY_FACT: Final = FactRow("node_state", "1")
+"""Marks a node-wide database whose creation has finished. See `node/maintenance/node_database.py`."""
+MIGRATED_FACT: Final = FactRow("node_state_moved", "1")
+"""Marks a coalition's store that relies on a node-wide database, and has no node-wide rows of its own."""
+REPLACEMENT_FACT: Final = FactRow("replacement", "1")
+"""Marks a database that was created after node-wide rows had been lost."""
 
 
 class VerifiedProgressRow(TableRow, frozen=True):

@@ -5,8 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-SCHEMA_VERSION: Final = 13
-"""The current schema version. A store with a higher version was written by a newer release, and is not opened."""
+SCHEMA_VERSION: Final = 14
+"""The current schema version. A store with a higher version was written by a newer release, and is not opened.
+
+Version 14 adds no table. It keeps earlier releases, which would ignore the node-wide database, from opening a store.
+"""
 SCHEMA_WITH_ENVIRONMENT_HEADS: Final = 3
 """The first schema version that stores heads separately for each environment (see `node/store/upgrade.py`)."""
 SCHEMA_WITH_ASSET_INDEX: Final = 5

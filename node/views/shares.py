@@ -6,7 +6,6 @@ functions run on the node's worker thread.
 
 from __future__ import annotations
 
-import re
 from collections import deque
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
@@ -24,11 +23,9 @@ from comity.attestation.state_machines.releases import (
 from comity.node.access_checks.authorization import iter_unmet_conditions
 from comity.node.access_checks.copy_status import build_copy_request, list_copy_blockers
 from comity.node.client.export_schemas import REVIEW_COMMAND
-from comity.node.client.problems import format_clause
-from comity.node.client.share_schemas import Share, ShareRecipient, ShareState
+from comity.node.client.share_schemas import ShareRecipient, ShareState
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import resolve_effective_head
-from comity.node.core.node_state import build_state_unavailable_error
 from comity.node.core.peers import PeerConnection
 from comity.node.derived_state.assets import format_local_asset_name, is_asset_governed, require_governance
 from comity.node.derived_state.exports import get_column_allowlist
@@ -61,9 +58,6 @@ from comity.protocol.serialization.name_escaping import unescape_column_name
 
 RECORDS_READ_MAX: Final = 1_000
 """The number of an asset's most recent fetch records to read. In contrast, `comity uses` reads all of them."""
-FETCH_MIN_VERSION: Final = (0, 5)
-SHARE_TERMS_MIN_VERSION: Final = (0, 6)
-STOPPED_PARTITIONS_MIN_VERSION: Final = (0, 7)
 
 
 def format_relay_disabled_message(member: str, relay: str) -> str:
@@ -90,7 +84,6 @@ def get_share_state(
                 *_list_recipient_blockers(core, asset, newest, member),
                 *_iter_relay_blockers(member, connections),
             ],
-            warnings=list(_check_recipient_software(core, member, share)),
             granted=list_recipient_changes(core, asset, member),
         )
         for member in share.to
@@ -149,10 +142,6 @@ def get_share_state(
 def _add_file_checks(
     core: CoalitionCore, files: SharedFileStore, state: ShareState, newest: VersionRecord | None
 ) -> ShareState:
-    if not core.coalitions.node_state.is_available:
-        error = build_state_unavailable_error()
-        state.missing.append(format_clause(error.message, error.hint))
-        return replace(state, can_check=files.can_check)
     unchecked = list_unchecked_partitions(
         core, state.asset, files.has_version_file, requires_full_check=files.requires_full_check
     )
@@ -162,39 +151,6 @@ def _add_file_checks(
     if text := explain_unserved_file(core, newest, requires_full_check=files.requires_full_check):
         state.missing.append(text)
     return replace(state, check=get_check_level(core, newest))
-
-
-def _check_recipient_software(core: CoalitionCore, member: str, share: Share) -> Iterator[str]:
-    """Yield warnings if a partner's version of Comity may be too old for a shared asset.
-
-    There is a warning if the version is unknown, can't download shared assets, or ignores settings such as the
-    recipient list.
-    """
-    reported = [text for node, text in core.node_versions.items() if get_member_id(node) == member]
-    oldest = min((tuple(map(int, re.findall(r"[0-9]+", text)[:2])) for text in reported), default=None)
-    if share.stopped_partitions and oldest is not None and oldest < STOPPED_PARTITIONS_MIN_VERSION:
-        yield (
-            f"{member} runs a Comity version before 0.7.0, so its steps fail on stopped partitions instead of"
-            " skipping them. Ask it to upgrade."
-        )
-    if oldest is None:
-        yield (
-            f"{member} has not reported its Comity version since this node started. It needs at least Comity"
-            " 0.5.0 to fetch a share and 0.6.0 to enforce a recipient list."
-        )
-    elif oldest < FETCH_MIN_VERSION:
-        yield f"{member} runs Comity 0.4.0 or earlier, which cannot fetch a share. Ask it to upgrade."
-    elif oldest < SHARE_TERMS_MIN_VERSION:
-        if share.is_restricted:
-            yield (
-                f"{member} runs Comity 0.5.0, which ignores the recipient list and can pass the data on without your"
-                " consent. Ask it to upgrade."
-            )
-        if share.partitioning is not None and any(part.windows for part in share.partitioning.dimensions):
-            yield (
-                f"{member} runs Comity 0.5.0, which ignores time windows, so its monthly or weekly assets can silently"
-                " load a single partition. Ask it to upgrade."
-            )
 
 
 def _explain_missing_file(version: VersionRecord, since: int) -> list[str]:

@@ -247,7 +247,7 @@ def build_why_response(
         "now": core.clock.now(),
         "gaps": convert_gaps_to_entries(find_record_gaps(core, newest) if newest is not None else ()),
     }
-    if newest is not None and core.coalitions.node_state.is_available:
+    if newest is not None:
         if relation := find_version_relation(core, newest):
             response["relation"] = relation.describe()
         if files is not None and files.has_version_file(newest.body):

@@ -195,7 +195,9 @@ async def test_node_stops_on_disk_failure(home: NodeDirectory) -> None:
 
     async def fail() -> None:
         async with open_node_group() as node_group:
-            node = await node_group.start(home, make_store=lambda path: store)
+            node = await node_group.start(
+                home, make_store=lambda path: store if path == home.store else Store(path)
+            )
             store.failing = True
             await trigger_store_write(node)
             await trio.sleep_forever()
@@ -328,7 +330,7 @@ async def test_store_lock_is_released_after_failed_startup(home: NodeDirectory) 
     # Nobody holds the lock any more.
     opened: list[Path] = []
     await start_and_stop(home, make_store=lambda path: opened.append(path) or Store(path))
-    assert len(opened) == 1
+    assert opened == [home.node_database, home.store]
 
 
 @pytest.mark.mostly_slow(2)

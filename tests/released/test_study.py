@@ -10,6 +10,7 @@ import json
 import os
 import re
 import runpy
+import shutil
 import sqlite3
 import subprocess
 import sys
@@ -34,16 +35,22 @@ from comity.node.client.relation_schemas import RelationsRequest
 from comity.node.client.stored_data_client import fetch_relations
 from comity.node.client.subject_client import fetch_list_losses
 from comity.node.clock import SystemClock
+from comity.node.core.node_state import NodeState
 from comity.node.core.own_log import list_control_records
+from comity.node.maintenance.backup import unpack_backup
+from comity.node.maintenance.node_database import open_node_database
+from comity.node.node_dir.config import read_config
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.startup import build_core, read_node_directory
 from comity.node.store.queries import Store
+from comity.node.store.state_rows import NodeRow
 from comity.node.store.tables import SCHEMA_VERSION
 from comity.protocol.errors import ComityError, StoreError
-from comity.protocol.sealing import MAGIC
+from comity.protocol.exchange.sealing import MAGIC
 from comity.steps.dbt.offline_relations import look_up_relations
 from command_line import run_comity
 from in_process_nodes import create_short_temp_dir, run_connected_nodes
+from interrupted_migrations import iter_interrupted_migrations
 from older_stores import execute_sql, find_non_feed_cursor_rows
 from organizations import DIGEST
 from released_pipeline import Pipeline, post
@@ -66,6 +73,7 @@ SIXTH = "ff3d8104"
 SEVENTH = "a5fcb494"
 EIGHTH = "50a9b657"
 NINTH = "fd322400"
+RELEASES = (FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH)
 MONTHS = ("2026-10", "2026-11")
 MINUTE = 60
 CENTURY = 100 * 365 * 24 * 60 * MINUTE
@@ -242,6 +250,50 @@ def test_a_store_begins_its_log_with_its_records_also_after_an_interruption(stud
             assert [leaf for leaf in store.read_leaves(0, core.log.size) if leaf in own_ids] == own_ids != []
 
 
+@pytest.mark.parametrize("study", RELEASES, indirect=True)
+def test_node_wide_rows_move_to_their_own_database_also_after_a_crash(study: Study, tmp_path: Path) -> None:
+    homes = [NodeDirectory(config.parent) for config in sorted(study.folder.glob("*/node.toml"))]
+    homes = [home for home in homes if home.store.exists()]
+    assert homes
+    for home in homes:
+        stores = [coalition.store for coalition in home.list_coalitions()]
+        expected = collect_node_rows(stores, tmp_path / "upgraded.sqlite3")
+        assert expected or study.release.name not in (EIGHTH, NINTH) or home.path.name == "institute"
+        for migrated in iter_interrupted_migrations(home, tmp_path):
+            stores = [coalition.store for coalition in migrated.list_coalitions()]
+            # 0.8.0, the last release that would ignore the new database, opens schemas up to 13.
+            for store in stores:
+                assert int(execute_sql(store, "SELECT value FROM facts WHERE name = 'schema'")[0][0]) > 13
+            assert collect_node_rows([migrated.node_database], tmp_path / "upgraded.sqlite3") == expected
+            assert not collect_node_rows(stores, tmp_path / "upgraded.sqlite3")
+
+
+@pytest.mark.parametrize("study", [each for each in RELEASES if each not in (FIFTH, SIXTH)], indirect=True)
+def test_node_wide_rows_of_a_backup_are_migrated_after_its_restore(study: Study, tmp_path: Path) -> None:
+    """The folders of the fifth and sixth releases have no backup."""
+    backup = min(study.folder.glob("*.backup"))
+    home = NodeDirectory(study.folder / "restored")
+    home.create()
+    unpack_backup(backup, home)
+    stores = [coalition.store for coalition in home.list_coalitions()]
+    expected = collect_node_rows(stores, tmp_path / "upgraded.sqlite3")
+    with closing(open_node_database(Store, home, read_config(home.config).store)) as database:
+        assert not NodeState(database).was_lost
+    assert collect_node_rows([home.node_database], tmp_path / "upgraded.sqlite3") == expected
+
+
+def collect_node_rows(stores: list[Path], copy: Path) -> set[object]:
+    """Return the node-wide rows and held runs of closed stores, without upgrading the stores themselves."""
+    rows = set[object]()
+    for path in stores:
+        shutil.copy(path, copy)
+        with closing(Store(copy)) as store:
+            rows.update(store.list_runs())
+            for row_type in NodeRow.__subclasses__():
+                rows.update(store.find_all(row_type))
+    return rows
+
+
 def assert_outputs_unchanged(study: Study) -> None:
     """Commands say what they said."""
     changes = [
@@ -249,6 +301,9 @@ def assert_outputs_unchanged(study: Study) -> None:
         for command, recorded_output in study.manifest["said"].items()
         for change in iter_missing_output(recorded_output, study.comity(command))
     ]
+    if study.release.name != NINTH:
+        # Fields that only earlier releases printed may go. The values of the remaining fields come from stored data.
+        changes = [change for change in changes if not change.endswith(" is gone")]
     assert not changes, "\n".join(changes)
     assert study.comity("node doctor")["sound"]
 
@@ -291,7 +346,7 @@ def resume_deferred_steps(study: Study) -> None:
     officer = "--key officer.pem --credential {officer} --passphrase-file passphrase --yes"
     study.comity("approve {deferred} " + officer)
     for name, intent in (("letters/second", ids["deferred"]), ("held", ids["held"])):
-        response = post(study.folder / "clinic", "/v1/steps", steps[name] | {"wait_s": 20.0})
+        response = post(study.folder / "clinic", "/v1/steps", steps[name] | {"wait_s": 20.0, "unloaded": []})
         assert (response["intent"], response["outcome"]) == (intent, "execute")
 
 

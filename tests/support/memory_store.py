@@ -92,11 +92,6 @@ class MemoryStore:
     def copied_at(self) -> int:
         return self._copied
 
-    is_replacement = False
-
-    def mark_as_replacement(self) -> None:
-        self.is_replacement = True
-
     def mark_as_copy(self, at: int) -> None:
         self._copied = at
 
@@ -483,9 +478,10 @@ class MemoryStore:
 
     def delete(self, row_type: type, *key: object) -> None:
         with self.open_batch():
-            while (row := self.find(row_type, *key)) is not None:
-                rows = self._fetch_rows[row_type, key[0]]
-                self._undo.append((rows, row, rows.pop(row)))
+            for group in [(row_type, key[0])] if key else list(self._fetch_rows):
+                rows = self._fetch_rows.get(group, {})
+                for row in [row for row in rows if type(row) is row_type and astuple(row)[: len(key)] == key]:
+                    self._undo.append((rows, row, rows.pop(row)))
 
     def save_intent(self, row: IntentRow) -> None:
         with self.open_batch():

@@ -36,7 +36,6 @@ from comity.node.derived_state.evidence import collect_source_digests
 from comity.node.derived_state.exports import get_column_allowlist
 from comity.node.derived_state.pending_exports import select_export_version
 from comity.node.derived_state.record_limits import require_output_count, require_within_limits
-from comity.node.derived_state.shares import list_sharing_coalitions
 from comity.node.derived_state.stopped_inputs import find_skipped_inputs
 from comity.node.derived_state.stricter_rules import find_outdated_columns, require_input_meets_current_policy
 from comity.node.intents.drafting.attestations import sign_attestation
@@ -186,9 +185,6 @@ def require_coalitions_available(core: CoalitionCore, request: StepRequest) -> N
             core.coalitions.require_coalitions_available(
                 [*outputs, *(resolve_asset_id(core, entry.asset) for entry in request.inputs)]
             )
-            if any(list_sharing_coalitions(core, asset) for asset in outputs):
-                # The upload would be refused, but only after the step had done its work.
-                core.coalitions.node_state.require_available()
 
 
 def is_covered_by_audit_mode(core: CoalitionCore, request: StepRequest) -> bool:

@@ -29,9 +29,9 @@ def remember_build(core: CoalitionCore, home: NodeDirectory, version_id: bytes, 
     state = core.coalitions.node_state
     realm = version.header.realm
     body = version.body
-    is_default = realm == get_default_environment(_find_main_core(core) or core)
+    is_default = realm == get_default_environment(core.coalitions.first_joined or core)
     lines = b""
-    with state.open_batch():
+    with state.open_batch(durable=True):
         state.save(
             VersionRelationRow(
                 realm, body.asset, body.partition, body.generation, msgspec.json.encode(build.relation)
@@ -46,7 +46,7 @@ def remember_build(core: CoalitionCore, home: NodeDirectory, version_id: bytes, 
                 hook_digests=[],
                 definition=build.definition if is_measured else "",
             )
-            replaced = _find_rows(state, realm, relation) if state.is_available else []
+            replaced = _find_rows(state, realm, relation)
             row = RelationRow(
                 realm, relation.key, body.asset, version_id, int(is_measured), msgspec.json.encode(stored)
             )
@@ -56,7 +56,7 @@ def remember_build(core: CoalitionCore, home: NodeDirectory, version_id: bytes, 
             if is_default:
                 lines += _encode_changes(replaced, row)
         if lines:
-            # Append before the commit, so that a crash can't leave the file behind the store.
+            # Append before the commit, so that a crash can't leave the file behind the database.
             with invalidate_on_error(home.protected_relations):
                 append_to_file(home.protected_relations, lines)
 
@@ -84,16 +84,17 @@ def _encode_changes(replaced: list[RelationRow], row: RelationRow) -> bytes:
 
 
 def refresh_relations_file(core: CoalitionCore, home: NodeDirectory) -> None:
-    """Recreate the file of protected relations from the store, without the lines that later builds have replaced.
+    """Recreate the file of protected relations from the database, without the lines that later builds have replaced.
 
     The file is left as it is while the first coalition, whose default environment it describes, is unavailable.
     """
-    if (main_core := _find_main_core(core)) is None:
-        return
     state = core.coalitions.node_state
-    realm = get_default_environment(main_core)
+    first = core.coalitions.first_joined
+    realm = get_default_environment(first or core)
     if state.was_lost:
-        _recover_relations(main_core, home, realm)
+        _recover_relations(core, home, realm)
+    if first is None:
+        return
     rows = state.find_all(RelationRow, realm)
     content = RELATIONS_HEADER + b"".join(map(_encode_protected_write, rows))
     path = home.protected_relations
@@ -104,13 +105,8 @@ def refresh_relations_file(core: CoalitionCore, home: NodeDirectory) -> None:
         write_file(path, content)
 
 
-def _find_main_core(core: CoalitionCore) -> CoalitionCore | None:
-    state = core.coalitions.node_state
-    return next((other for other in core.coalitions if state.is_main_store(other.store)), None)
-
-
 def _recover_relations(core: CoalitionCore, home: NodeDirectory, realm: str) -> None:
-    """Save the relations that only the file still lists, because the store that had them was lost."""
+    """Save the relations that only the file still lists, because the database that had them was lost."""
     try:
         lines = home.protected_relations.read_bytes().removeprefix(RELATIONS_HEADER)
         writes = msgspec.json.Decoder(RelationWrite).decode_lines(lines)

@@ -96,7 +96,6 @@ def accept_upload(
     """
     upload = received.upload
     state = core.coalitions.node_state
-    state.require_available()
     if authorize_upload(*require_own_start_record(core, upload.start), upload.partition) is None:
         return False
     was_closed = permitted.export is not None and permitted.export.kind != "open"

@@ -23,6 +23,6 @@ async def test_worker_saves_only_descriptions_in_its_scope(temp_dir):
             client = ModelLineageClient(NodeClient.from_worker_access(access))
             descriptions = [AssetDescription(name, text) for name in ("plain/a", "plain/b")]
             await trio.to_thread.run_sync(client.save_descriptions, descriptions, "")
-    (store,) = temp_dir.rglob("*.sqlite3")
+    (store,) = temp_dir.rglob("store-node.sqlite3")
     ((saved,),) = execute_sql(store, "SELECT description FROM descriptions")
     assert msgspec.json.decode(saved, type=AssetDescription) == AssetDescription("plain/a", "own")

@@ -1,47 +1,54 @@
-"""Tests that node-wide state keeps protecting data while the node's first coalition is unavailable."""
+"""Tests that node-wide state keeps protecting data when a coalition or a database fails, and after its migration."""
 
 import re
-import sqlite3
+import stat
+import time
 from contextlib import closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
+import trio
 
 import comity
 from comity.node.client import MaterializationRequest, NodeError, OutputSpec, StartRequest
 from comity.node.client.launch_schemas import LaunchRequest, LaunchStepSpec
 from comity.node.client.relation_schemas import RelationsRequest
-from comity.node.client.share_client import list_shares
 from comity.node.client.step_schemas import DatasetLocation, TableReadRequest
 from comity.node.client.stored_data_client import fetch_relations
 from comity.node.client.stored_data_schemas import InputEvidence, Protection, Relation, RelationBuild
 from comity.node.core import service
 from comity.node.core.core import CoalitionCore
-from comity.node.maintenance.misplaced_state import MERGE_RULES
+from comity.node.core.node_state import NodeState
+from comity.node.maintenance import backup
 from comity.node.node_dir.node_directory import NodeDirectory
+from comity.node.run import read_node_directory, run_node
 from comity.node.store import state_rows
 from comity.node.store.queries import Store
 from comity.protocol.errors import StoreError
+from command_line import run_comity
 from direct_uploads import EXPORT, GOOD, DirectWrite, get_error_code, to_parquet
+from interrupted_migrations import iter_interrupted_migrations
+from older_stores import execute_sql
 from organizations import CONTEXT, DIGEST
 from shared_study import SharedStudy
 from study_coalitions import (
     INSTITUTE,
     NORTH,
+    back_up_node,
     build_policy_toml,
+    restore_node,
     run_study_harness,
     wait_until_truthy,
 )
-from web_ui_actions import enable_web_ui
-from web_ui_session import WebUiSession
 
 pytestmark = pytest.mark.slow_file
 
 OPEN_ASSETS = ("pooled", "shop_people", "shop_orders", "shop_view", "shop_file", "shop_report")
 MASKED = [Protection("replaced", "masked name", "name")]
 LOCATION = DatasetLocation("postgres://db:5432", "shop.main.people")
-UNAVAILABLE = "governance_missing"
+HANG_S = 30
+NODE_TABLES = [row.table for row in state_rows.NodeRow.__subclasses__()]
 
 
 @pytest.fixture
@@ -50,7 +57,6 @@ def study():
     with run_study_harness(expected=("coalition_out", "store_failed")) as harness:
         north = harness.member(NORTH)
         institute = harness.member(INSTITUTE)
-        enable_web_ui(NodeDirectory(north.home))
         harness.create_coalition("first", [north], build_policy_toml({"*/one": "one"}))
         policy = build_policy_toml({"*/released": EXPORT} | {f"*/{name}": "open" for name in OPEN_ASSETS})
         harness.create_coalition("study", [north, institute], policy)
@@ -142,110 +148,95 @@ def test_state_stays_in_use_while_only_the_coalition_file_is_damaged(study, tmp_
     assert_state_is_enforced(study, ["orders", "people"])
 
 
-def test_only_work_that_needs_the_state_is_refused_while_its_store_is_damaged(study):
+def test_state_stays_in_use_while_the_first_store_is_damaged_or_replaced(study):
     north = study.north
     create_state(study)
-    offline_file = NodeDirectory(north.home).protected_relations
-    before = offline_file.read_bytes()
     with damage(study, "store.sqlite3"):
-        assert list_fetch_errors(study) == ["fetch_refused"]
-        for request in (list_protected_tables, rewrite_source_of_view, check_table_read):
-            assert get_error_code(request, north) == UNAVAILABLE, request
-        assert get_error_code(north.step, "released") == UNAVAILABLE
-        assert offline_file.read_bytes() == before
-
-        study.release(GOOD, "shop_file")
-        with comity.step(
-            inputs=["shop_file"], outputs=["shop_report"], **study.build_step_options(north)
-        ) as step:
-            step.write("shop_report", step.read("shop_file"))
-        # A dbt step that was already running can still record its result.
+        assert_state_is_enforced(study)
         build_model(north, "shop_orders", "orders")
-
         steps = [LaunchStepSpec(name, [OutputSpec(name)]) for name in ("one", "shop_file")]
         launch = LaunchRequest(
             "dagster", "run", "job", DIGEST, steps, purpose="study", context=CONTEXT, holds=True
         )
         north.bridge.submit_launch(launch)
         assert north.bridge.list_held_runs() == ["run"]
-
-        with WebUiSession(north.comity("page")["link"]) as session:
-            for route in ("overview", "waiting", "decided"):
-                session.get(route)
-            for name in ("shop_view", "released"):
-                for route in ("why", "lineage", "uses"):
-                    session.get(route, name=name)
-        assert north.comity("why", "shop_view", status=None)["gaps"]
-        assert north.comity("why", "released", status=None)["generation"] == 1
-        assert list_shares(north.reader("study"))[0].missing
-        assert "can't share files" in north.comity("node", "status")["unavailable"]["first"]
-        assert "can't share files" in str(north.comity("node", "doctor", status=None))
-    assert_state_is_enforced(study, ["orders", "people"])
     assert north.bridge.list_held_runs() == ["run"]
+    north.stop()
+    NodeDirectory(north.home).store.unlink()
+    start(study)
+    assert_state_is_enforced(study, ["orders", "people"])
 
 
-@pytest.mark.parametrize("name", ["coalition.toml", "reach.json"])
-def test_state_becomes_unavailable_if_its_store_fails_at_runtime(study, monkeypatch, name):
+def test_state_stays_in_use_if_the_first_store_fails_at_runtime(study, monkeypatch):
     monkeypatch.setattr(service, "MAINTAIN_EVERY_S", 0.05)
     north = study.north
     build_model(north, "shop_people")
-    failures = []
+    failures = [NodeDirectory(north.home).store]
 
     def maintain(core):
         if core.identity.member == NORTH and failures:
-            raise StoreError(f"{north.home / failures.pop()}: disk I/O error")
+            raise StoreError(f"{failures.pop()}: disk I/O error")
 
     def get_problem():
         try:
-            return str(north.reader("study").get_status()["coalitions_out"] or "")
+            return north.reader("study").get_status()["coalitions_out"]
         except NodeError:
-            return ""
+            return None
 
     monkeypatch.setattr(CoalitionCore, "run_maintenance", maintain)
-    if name == "coalition.toml":
-        north.stop()
-        (north.home / name).write_text("damaged")
-        start(study)
-    else:
-        failures.append(name)
-        wait_until_truthy(get_problem)
+    wait_until_truthy(get_problem)
     assert list_protected_tables(north) == ["people"]
-    failures.append("store.sqlite3")
-    wait_until_truthy(lambda: "can't share files" in get_problem())
-    assert get_error_code(list_protected_tables, north) == UNAVAILABLE
 
 
-def test_rows_that_an_earlier_release_saved_in_another_store_are_moved(study):
+def run_node_until_error(member):
+    """Return the error with which a node stops by itself."""
+
+    async def run():
+        with trio.fail_after(HANG_S):
+            directory = read_node_directory(NodeDirectory(member.home))
+            await run_node(directory, stop=trio.Event(), ready=lambda _: None)
+
+    with pytest.raises(StoreError) as caught:
+        trio.run(run)
+    return str(caught.value)
+
+
+def test_node_stops_if_its_node_wide_database_fails_at_runtime(study, monkeypatch):
+    monkeypatch.setattr(service, "MAINTAIN_EVERY_S", 0.05)
+    study.north.stop()
+    failures = [f"{NodeDirectory(study.north.home).node_database}: disk I/O error"]
+
+    def maintain(core):
+        if core.identity.member == NORTH and failures:
+            raise StoreError(failures.pop())
+
+    monkeypatch.setattr(CoalitionCore, "run_maintenance", maintain)
+    assert "store-node.sqlite3" in run_node_until_error(study.north)
+
+
+@pytest.mark.parametrize("content", [None, b"", b"damaged" * 1_000], ids=["missing", "empty", "damaged"])
+def test_node_refuses_to_start_without_its_state_until_it_is_replaced(study, tmp_path, content):
     north = study.north
-    main_store, other = (home.store for home in NodeDirectory(north.home).list_coalitions())
-    build_model(north, "shop_view", "view", [], view_sources=[])
-    build_model(north, "shop_people", protections=[], dataset=replace(LOCATION, name="shop.main.old"))
-    north.stop()
-    tables = [row.table for row in state_rows.NodeRow.__subclasses__()]
-    with closing(sqlite3.connect(main_store)) as connection:
-        old_rows = {table: connection.execute(f"SELECT * FROM {table}").fetchall() for table in tables}
-    start(study)
+    path = NodeDirectory(north.home).node_database
     create_state(study)
+    run_comity("node", "replace-state", "--yes", "--home", north.home, status=2)
     north.stop()
-    with closing(sqlite3.connect(main_store)) as connection, connection:
-        connection.execute("ATTACH ? AS other", [str(other)])
-        for table in tables:
-            connection.execute(f"INSERT INTO other.{table} SELECT * FROM main.{table}")
-            connection.execute(f"DELETE FROM main.{table}")
-            for row in old_rows[table]:
-                connection.execute(f"INSERT INTO main.{table} VALUES ({','.join('?' * len(row))})", row)
-    start(study)
-    assert_state_is_enforced(study)
-    north.stop()
-    with closing(Store(other)) as store:
-        assert not any(store.find_all(row) for row in state_rows.NodeRow.__subclasses__())
+    assert "is intact" in run_comity("node", "replace-state", "--yes", "--home", north.home, status=2).errors
+    if content is None:
+        path.unlink()
+    else:
+        path.write_bytes(content)
 
+    for _ in range(2):
+        assert "comity node replace-state" in run_node_until_error(north)
+    report = north.comity("node", "doctor", status=None)
+    assert (report["sound"], "comity node replace-state" in str(report)) == (False, True)
+    run_comity("node", "backup", tmp_path / "backup", "--home", north.home, status=2)
+    assert not (tmp_path / "backup").exists()
+    assert "--yes" in run_comity("node", "replace-state", "--home", north.home, status=2).errors
 
-def test_replacing_the_main_store_removes_no_protection(study):
-    north = study.north
-    create_state(study)
-    north.stop()
-    NodeDirectory(north.home).store.unlink()
+    north.comity("node", "replace-state", "--yes")
+    assert stat.S_IMODE(path.stat().st_mode) == 0o600
     start(study)
     assert list_fetch_errors(study) == ["fetch_refused"]
     assert list_protected_tables(north) == ["people"]
@@ -254,9 +245,114 @@ def test_replacing_the_main_store_removes_no_protection(study):
     assert study.read().equals(GOOD)
 
 
+def test_backup_has_the_state_as_of_its_records(study, monkeypatch):
+    north = study.north
+    build_model(north, "shop_people", dataset=LOCATION)
+    write_snapshot = backup.write_store_snapshot
+
+    def build_after_the_last_copy(store, target):
+        write_snapshot(store, target)
+        if store == NodeDirectory(north.home).list_coalitions()[-1].store:
+            build_model(north, "shop_orders", "orders")
+
+    monkeypatch.setattr(backup, "write_store_snapshot", build_after_the_last_copy)
+    file = back_up_node(north)
+    assert list_protected_tables(north) == ["orders", "people"]
+    restore_node(study.harness, north, file)
+    assert (list_protected_tables(north), check_table_read(north)) == (["people"], ["shop_people"])
+
+
+def test_rows_that_protect_data_are_synced_when_they_are_saved(tmp_path):
+    with closing(Store(tmp_path / "store-node.sqlite3")) as database:
+        synced = []
+        database.on_commit = lambda _: synced.append(database._is_full_sync)
+        NodeState(database).save(state_rows.DescriptionRow("asset", 1, b"{}"))
+        NodeState(database).save(state_rows.VersionFactsRow("production", "asset", "", 1, b"", 2))
+    assert synced[:2] == [False, True]
+
+
+def read_node_rows(path):
+    return {table: execute_sql(path, f"SELECT * FROM {table}") for table in NODE_TABLES}
+
+
+def spread_state_as_in_0_7(study, newer_store):
+    """Stop the node, and put the current rows in one store and outdated rows with the same keys in the other."""
+    north = study.north
+    home = NodeDirectory(north.home)
+    build_model(north, "shop_view", "view", [], view_sources=[])
+    outdated = [Protection("replaced", "masked ward", "ward")]
+    build_model(north, "shop_people", protections=outdated, dataset=replace(LOCATION, name="shop.main.old"))
+    old_rows = read_node_rows(home.node_database)
+    # Records have whole seconds, and the later build needs a later time.
+    built_at = int(time.time())
+    wait_until_truthy(lambda: int(time.time()) > built_at)
+    create_state(study)
+    north.stop()
+    new_rows = read_node_rows(home.node_database)
+    home.node_database.unlink()
+    for index, coalition in enumerate(home.list_coalitions()):
+        execute_sql(coalition.store, "DELETE FROM facts WHERE name = ?", state_rows.MIGRATED_FACT.name)
+        execute_sql(coalition.store, "UPDATE facts SET value = '13' WHERE name = 'schema'")
+        for table, rows in (new_rows if index == newer_store else old_rows).items():
+            for row in rows:
+                execute_sql(coalition.store, f"INSERT INTO {table} VALUES ({','.join('?' * len(row))})", *row)
+    return new_rows
+
+
+@pytest.mark.parametrize("newer_store", [0, 1])
+def test_migration_keeps_the_newer_rows_of_either_store_after_a_crash_at_any_commit(
+    study, tmp_path, newer_store
+):
+    new_rows = spread_state_as_in_0_7(study, newer_store)
+    old_location = (*new_rows["datasets"][0][1:4], "shop.main.old")
+    for home in iter_interrupted_migrations(NodeDirectory(study.north.home), tmp_path):
+        rows = read_node_rows(home.node_database)
+        assert {row[1:] for row in rows.pop("datasets")} == {new_rows["datasets"][0][1:], old_location}
+        for table in ("file_checks", "relations", "version_relations", "version_facts"):
+            assert sorted(rows[table]) == sorted(new_rows[table]) != []
+        for coalition in home.list_coalitions():
+            assert not any(read_node_rows(coalition.store).values())
+    start(study)
+    assert_state_is_enforced(study)
+
+
+@pytest.mark.parametrize(
+    ("index", "content"),
+    [(0, None), (0, b""), (0, b"damaged" * 999), (1, b"damaged" * 999)],
+    ids=["missing", "empty", "damaged", "second damaged"],
+)
+def test_migration_waits_for_a_store_that_it_cannot_read(study, index, content):
+    spread_state_as_in_0_7(study, index)
+    home = NodeDirectory(study.north.home)
+    store = home.list_coalitions()[index].store
+    original = store.read_bytes()
+    if content is None:
+        store.unlink()
+    else:
+        store.write_bytes(content)
+    for _ in range(2):
+        assert str(store) in run_node_until_error(study.north)
+    assert not home.node_database.exists()
+    store.write_bytes(original)
+    store.chmod(0o600)
+    start(study)
+    assert_state_is_enforced(study)
+
+
+def test_rows_of_a_store_that_is_repaired_after_the_migration_are_copied(study):
+    spread_state_as_in_0_7(study, 1)
+    home = NodeDirectory(study.north.home)
+    store = home.list_coalitions()[1].store
+    original = store.read_bytes()
+    store.write_bytes(b"damaged" * 1_000)
+    study.north.comity("node", "replace-state", "--yes")
+    store.write_bytes(original)
+    start(study)
+    assert_state_is_enforced(study)
+
+
 def test_node_rows_are_accessed_only_through_their_owner():
-    assert set(MERGE_RULES) == set(state_rows.NodeRow.__subclasses__())
-    names = "|".join(row.__name__ for row in MERGE_RULES)
+    names = "|".join(row.__name__ for row in state_rows.NodeRow.__subclasses__())
     direct_access = re.compile(rf"store\.(find|find_all|save|delete)\(\s*({names})\b")
     sources = Path(state_rows.__file__).parents[1].rglob("*.py")
     assert [path.name for path in sources if direct_access.search(path.read_text())] == []

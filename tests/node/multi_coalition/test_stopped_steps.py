@@ -104,7 +104,9 @@ def test_blocked_and_failed_steps_survive_a_restore_without_their_messages(study
         (stop,) = why_page["intents"][0]["stops"] if row["intent"] else why_page["refused"]
         assert stop["codes"] == row["codes"]
         assert all(refusal["step"] for refusal in why_page["refused"])
-    assert "mail" not in str(execute_sql(NodeDirectory(north.home).store, "SELECT entry FROM stopped_steps"))
+    assert "mail" not in str(
+        execute_sql(NodeDirectory(north.home).node_database, "SELECT entry FROM stopped_steps")
+    )
 
 
 @pytest.mark.parametrize("shared", ["a-study", "study"])
@@ -200,7 +202,9 @@ def test_list_is_bounded_and_counts_what_it_omits(north, monkeypatch):
     ]
     advance_clock(monkeypatch, (RETAINED_DAYS - 1) * DAY_S)
     refuse("next year", "g")
-    assert execute_sql(NodeDirectory(north.home).store, "SELECT count(*) FROM stopped_steps") == [(2,)]
+    assert execute_sql(NodeDirectory(north.home).node_database, "SELECT count(*) FROM stopped_steps") == [
+        (2,)
+    ]
 
 
 def test_recipient_can_be_declared_only_for_an_export_in_an_unshared_policy(study_harness, north):

@@ -536,7 +536,6 @@ class Episode:
         self._damage_temporarily(NodeDirectory(self.layout.root / "clinic").coalition)
 
     def inject_first_store_outage(self) -> None:
-        """Damage the first coalition's store, which also contains the state that all coalitions share."""
         self._damage_temporarily(NodeDirectory(self.layout.root / "clinic").store)
 
     def _damage_temporarily(self, file: Path) -> None:
