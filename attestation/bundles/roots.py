@@ -109,7 +109,7 @@ def parse_roots(text: str | bytes, source: str = "roots.toml") -> Roots:
             line and key.
     """
     try:
-        document = parse_toml(_decode_if_utf16(text), ROOTS_BYTES_MAX, source)
+        document = parse_toml(text, ROOTS_BYTES_MAX, source)
     except ConfigError as exc:
         raise ConfigError(f"Expected {ROOTS}: {exc}") from exc
     document.require_kind(ROOTS)
@@ -121,16 +121,6 @@ def parse_roots(text: str | bytes, source: str = "roots.toml") -> Roots:
             " ID",
         )
     return roots
-
-
-def _decode_if_utf16(text: str | bytes) -> str | bytes:
-    """Decode UTF-16 bytes, as written by `>` in Windows PowerShell, and return any other input unchanged."""
-    if isinstance(text, str):
-        return text
-    try:
-        return text.decode("utf-16") if text.startswith((b"\xff\xfe", b"\xfe\xff")) else text
-    except UnicodeDecodeError:
-        return text
 
 
 def format_roots(roots: Roots) -> str:

@@ -41,7 +41,7 @@ class OfferRequest:
     days: int = 365
     """The number of days for which the offer is valid."""
     encoding: str = ""
-    """The encoding of a CSV file that is not UTF-8. If omitted, the node assumes CP1252 and reports that assumption."""
+    """The encoding of a CSV file that is neither UTF-8, nor UTF-16 with a byte order mark."""
     time_zone: str = ""
     """The time zone used to convert zoned timestamps to dates. If omitted, each timestamp keeps the date written in the
     file.

@@ -70,12 +70,12 @@ from comity.protocol.serialization.identifiers import (
     matches_type,
 )
 from comity.protocol.serialization.name_escaping import escape_asset_pattern, escape_column_name
+from comity.protocol.serialization.text_decoding import decode_text
 from comity.protocol.serialization.toml_document import (
     POLICY,
     TAXONOMY,
     KeyPath,
     TomlDocument,
-    decode_text,
     parse_toml,
 )
 

@@ -18,6 +18,7 @@ from comity.node.node_dir.private_files import read_file, write_file
 from comity.node.retention_rules import SHARED_KEY
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import PRODUCTION
+from comity.protocol.serialization.text_decoding import decode_text
 
 SECRET_BYTES: Final = 32
 _SHARED_KEY_FILE_PATTERN: Final = re.compile(r"comity-shared-key (\w+) ([0-9a-f]{64}) ([0-9a-f]{16})")
@@ -118,7 +119,7 @@ def read_shared_key_file(path: Path) -> tuple[str, bytes]:
         `ConfigError`: if the file was not created by that command, or has been modified.
     """
     data, _ = read_file(path, 4_096)
-    text = data.decode("utf-16" if data.startswith((b"\xff\xfe", b"\xfe\xff")) else "utf-8-sig", "replace")
+    text = decode_text(data, str(path))
     match = _SHARED_KEY_FILE_PATTERN.fullmatch(" ".join(text.split()))
     if match is None or compute_pseudonym_key_id(bytes.fromhex(match[2])).hex() != match[3]:
         raise ConfigError(f"{path} was not created by `comity key share`, or has been modified since.")

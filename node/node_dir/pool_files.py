@@ -10,6 +10,7 @@ There are three kinds of file:
 from __future__ import annotations
 
 from contextlib import suppress
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -17,6 +18,7 @@ import msgspec
 
 from comity.node.client.pool_schemas import OfferRequest
 from comity.node.node_dir.node_directory import NodeDirectory
+from comity.node.node_dir.offer_encodings import find_former_encoding
 from comity.node.node_dir.private_files import read_file, translate_os_errors, write_file
 from comity.protocol.errors import ConfigError
 from comity.protocol.pooling.files import POOLED_STORED_BYTES_MAX, AggregatesFile
@@ -42,8 +44,14 @@ class StoredStatistics(msgspec.Struct, frozen=True):
     is_governed: bool = False
 
 
+class _OfferFormat(msgspec.Struct, frozen=True):
+    """The field that an offer's file has in addition to those of `OfferRequest`. Releases before 0.9.0 omit it."""
+
+    is_encoding_explicit: bool = False
+
+
 def save_offer_details(home: NodeDirectory, offer: bytes, details: OfferRequest) -> None:
-    _write_msgpack(home.pooling / f"{offer.hex()}.offer", details)
+    _write_msgpack(home.pooling / f"{offer.hex()}.offer", {**asdict(details), "is_encoding_explicit": True})
 
 
 def load_offer_details(home: NodeDirectory, offer: bytes) -> OfferRequest | None:
@@ -52,7 +60,17 @@ def load_offer_details(home: NodeDirectory, offer: bytes) -> OfferRequest | None
     Return `None` if this node doesn't have them. That happens if another of the organization's nodes made the offer, or
     if the file was lost in a restore from backup.
     """
-    return _read_msgpack(home.pooling / f"{offer.hex()}.offer", OfferRequest)
+    path = home.pooling / f"{offer.hex()}.offer"
+    details = _read_msgpack(path, OfferRequest)
+    if details is None or not details.file or _read_msgpack(path, _OfferFormat) != _OfferFormat():
+        return details
+
+    # Record the encoding that an earlier release assumed. If the table's file is unavailable, a later call does so.
+    with suppress(OSError, ConfigError):
+        if Path(details.file).is_file():
+            details = replace(details, encoding=find_former_encoding(Path(details.file), details.encoding))
+            save_offer_details(home, offer, details)
+    return details
 
 
 def save_statistics(home: NodeDirectory, version: bytes, statistics: StoredStatistics) -> None:

@@ -33,6 +33,7 @@ from typing import (
 import msgspec
 
 from comity.protocol.errors import ConfigError, DecodeError
+from comity.protocol.serialization.text_decoding import decode_text
 
 KeyPath: TypeAlias = tuple[str | int, ...]
 """The path to a value from the root of a document, made up of table names, keys, and indices into arrays of tables."""
@@ -55,14 +56,12 @@ _KEYS_BY_FILE_KIND: Final[tuple[tuple[str, frozenset[str]], ...]] = (
 )
 """The keys that identify each kind of file. A coalition file also contains all keys of a roots file."""
 
-_BYTE_ORDER_MARK: Final = b"\xef\xbb\xbf"
 _DISPLAY_CHARS_MAX: Final = 80
 _POSSIBLE_PASSWORD: Final = re.compile(r"(?<=://).*@.*|password\s*=.*")
 _AT_LINE: Final = re.compile(r" \(at (?:line (\d+), column (\d+)|(end of document))\)$")
 _KEY: Final = re.compile(r"\s*(?:\[\[?\s*)?([A-Za-z0-9_.\"-]{1,80})\s*(?:=|\])")
 _DUPLICATE_KEY_ERRORS: Final = ("Cannot overwrite a value", "Cannot declare", "Cannot mutate")
 """The prefixes of the `tomllib` error messages for a key or table that is defined twice."""
-_DEPTH_CHANGES: Final = {"[": 1, "{": 1, "]": -1, "}": -1}
 _TOKEN: Final = re.compile(
     r'''"""(?:[^"\\]+|\\.|"(?!""))*"{3,5}|\'\'\'(?:[^']+|'(?!''))*'{3,5}'''
     r"""|"(?:[^"\\]+|\\.)*"|'[^']*'|\#[^\n]*|[][{}=\n]""",
@@ -289,7 +288,7 @@ def parse_toml(text: str | bytes, bytes_max: int, source: str) -> TomlDocument:
     """Parse TOML text into a `TomlDocument`. `source` is the name to show in error messages.
 
     Raises:
-        `ConfigError`: if the text is longer than `bytes_max`, or is not valid UTF-8 or TOML. The message reports the
+        `ConfigError`: if the text is longer than `bytes_max`, or is not valid text or TOML. The message reports the
             line and key.
     """
     data = text.encode(errors="surrogatepass") if isinstance(text, str) else text
@@ -303,83 +302,6 @@ def parse_toml(text: str | bytes, bytes_max: int, source: str) -> TomlDocument:
     except (ValueError, OverflowError, RecursionError) as exc:
         # This covers TOMLDecodeError, numbers that are too long for Python, and arrays that are nested too deeply.
         raise ConfigError(_format_syntax_error(str(exc), decoded, source)) from exc
-
-
-def set_toml_value(document: TomlDocument, key: str | KeyPath, value: str) -> str:
-    """Return the document's text with `key` set to `value`, a TOML literal. All comments are preserved.
-
-    A key that is not at the top level must already exist on its own line.
-    """
-    key_path = (key,) if isinstance(key, str) else key
-    line = document.find_key_line(key_path)
-    lines = document.text.split("\n")
-    key = str(key_path[-1])
-    if line is None:
-        return f"{key} = {value}\n{document.text}"
-    above = lines[: line - 1]
-    rest = "\n".join(lines[line - 1 :])
-    depth = 0
-    for token in _TOKEN.finditer(rest + "\n"):
-        depth += _DEPTH_CHANGES.get(token[0], 0)
-        if token[0][0] in "#\n" and not depth:
-            rest = ("" if token[0] == "\n" else " ") + rest[token.start() :]
-            break
-        if token[0][0] == "#":
-            above.append(token[0])
-    return "\n".join([*above, f"{key} = {value}{rest}"])
-
-
-def append_toml_items(document: TomlDocument, key: KeyPath, items: Sequence[str]) -> str:
-    """Return the document's text with `items`, which are TOML literals, appended to an array or inline table.
-
-    Each new array item gets its own line, so that it is easy to see in a diff.
-
-    Raises:
-        `ConfigError`: if the value is a table with a header.
-    """
-    lines = document.text.split("\n")
-    depth = 0
-    first = (document.find_key_line(key) or 1) - 1
-    above = lines[:first]
-    rest = "\n".join(lines[first:])
-    if rest.lstrip().startswith("["):
-        raise document.build_error(
-            key, "cannot add items to this table; rewrite it as an inline table on one line"
-        )
-    code = rest
-    for token in _TOKEN.finditer(rest + "\n"):
-        depth += _DEPTH_CHANGES.get(token[0], 0)
-        if token[0][0] == "#":
-            code = code[: token.start()] + " " * len(token[0]) + code[token.end() :]
-        if token[0] in ("]", "}") and not depth:
-            end = len(code[: token.start()].rstrip())
-            head = rest[:end] + ("" if rest[end - 1] in "[{," else ",") + rest[end : token.start()].rstrip()
-            added = (
-                "".join(f"\n    {item}," for item in items) + "\n"
-                if token[0] == "]"
-                else f" {', '.join(items)} "
-            )
-            return "\n".join([*above, head + added + rest[token.start() :]])
-    raise document.build_error(key, "cannot add items to this value; rewrite it as an array in brackets")
-
-
-def decode_text(data: bytes, source: str) -> str:
-    """Decode a hand-written file as UTF-8, ignoring any byte order mark.
-
-    Raises:
-        `ConfigError`: if the file is not valid UTF-8. The message reports the line.
-    """
-    try:
-        if b"\0" in data:
-            # Zero bytes suggest that the file is UTF-16 or UTF-32.
-            raise UnicodeDecodeError("utf-8", data, data.index(b"\0"), len(data), "a zero byte")
-        # Some Windows editors start every UTF-8 file with a byte order mark.
-        return data.removeprefix(_BYTE_ORDER_MARK).decode()
-    except UnicodeDecodeError as exc:
-        line = exc.object.count(b"\n", 0, exc.start) + 1
-        raise ConfigError(
-            f"{source}:{line}: the file is not valid UTF-8. Save it with UTF-8 encoding."
-        ) from exc
 
 
 def suggest_closest_name(name: str, known: Sequence[str]) -> str:

@@ -13,11 +13,12 @@ from typing import Final
 import numpy as np
 
 from comity.node.client import PermittedOutput
-from comity.steps.enforcement.column_names import find_replaced_columns, fold_case
+from comity.steps.enforcement.column_names import find_replaced_columns, fold_case, resolve_column_obligations
 from comity.steps.enforcement.obligations import RestrictedTable
 from comity.steps.enforcement.restriction import restrict_table
 from comity.steps.tables.arrow import Table, pa
 from comity.steps.tables.batches import collect_table
+from comity.steps.tables.csv_header import ExpectedColumns
 from comity.steps.tables.csv_normalization import SAMPLE_ROWS
 from comity.steps.tables.csv_rewriting import rewrite_csv
 from comity.steps.tables.formats import FileFormatError
@@ -26,6 +27,25 @@ _ROW_NUMBER_COLUMN: Final = "_comity_"
 """A temporary column that tracks which rows are kept. Its name has no word that a policy's wildcard could match."""
 _SEPARATOR: Final = re.compile(r"[\t;|]")
 _PUNCTUATION: Final = re.compile(r"\W")
+
+
+def build_expected_columns(permitted: PermittedOutput | None) -> ExpectedColumns:
+    """Return the column names by which a permit identifies the header of a CSV file."""
+    if permitted is None:
+        return ExpectedColumns()
+
+    def select_mentioned(names: list[str]) -> set[str]:
+        allowed = set(permitted.filter_allowed_columns(names))
+        if permitted.columns:
+            return allowed
+        mentioned = {obligation.column for obligation in resolve_column_obligations(names, permitted)}
+        if permitted.withheld_keys:
+            mentioned.update(set(names) - allowed)
+        return mentioned
+
+    # A permit doesn't say which column of a filter list has the IDs.
+    is_required = bool(permitted.columns) and not permitted.is_filter_list
+    return ExpectedColumns(select_mentioned, is_required, permitted.is_filter_list)
 
 
 def restrict_csv(

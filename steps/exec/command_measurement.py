@@ -21,6 +21,7 @@ from comity.node.client import StepMeasurement
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.identifiers import sha256
+from comity.protocol.serialization.text_decoding import decode_text
 from comity.steps.evidence.code_files import hash_text_file
 from comity.steps.evidence.measurement import CodeMeasurement, hash_code_files, measure_context
 
@@ -108,9 +109,8 @@ def hash_source_for_review(intent_file: Path, command: Sequence[str]) -> list[di
         `ConfigError`: if the intent file is invalid or lists no code.
     """
     try:
-        code_paths = msgspec.convert(
-            tomllib.loads(intent_file.read_text("utf-8-sig")).get("code", []), list[str]
-        )
+        text = decode_text(intent_file.read_bytes(), str(intent_file))
+        code_paths = msgspec.convert(tomllib.loads(text).get("code", []), list[str])
     except (OSError, ValueError) as exc:
         raise ConfigError(f"{intent_file} is not a valid intent file: {exc}") from exc
     if not code_paths:

@@ -121,7 +121,7 @@ class FileSource(Source):
             _require_stored_index(ParquetTable(file).schema)
             return to_batch_reader(read_written_cells(file, "parquet"))
         stream = io.BytesIO(file) if isinstance(file, bytes) else cast("BinaryIO", file.open_view())
-        return open_csv_reader(stream, **asdict(self._settings))
+        return open_csv_reader(stream, self.expected_columns, **asdict(self._settings))
 
     def _open_file(self) -> OpenFile | bytes:
         if self._verified is not None:

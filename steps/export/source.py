@@ -23,6 +23,7 @@ from comity.steps.python_api.location_base import AssetLocation
 from comity.steps.storage.input_asset import InputAsset
 from comity.steps.storage.interfaces import StoredVersion
 from comity.steps.tables.arrow import pa
+from comity.steps.tables.csv_header import NO_EXPECTED_COLUMNS, ExpectedColumns
 from comity.steps.tables.data_frames import RequestedTableType
 
 
@@ -42,10 +43,12 @@ class Source(ABC):
 
     Attributes:
         claimed_record: The record that only `--source-asset` links to the source, if there is one.
+        expected_columns: The names that identify the header of a CSV file.
     """
 
     is_separator_detected = False
     claimed_record: RecordedSource | None = None
+    expected_columns: ExpectedColumns = NO_EXPECTED_COLUMNS
 
     def require_claimed_columns(self, names: Sequence[str]) -> None:
         """Refuse a source whose columns aren't those of the asset that it is said to be, if no hash can confirm that.

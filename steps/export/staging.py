@@ -55,6 +55,7 @@ class StagedLocation(StoreLocation):
         super().__init__(asset, store)
         self.file = store.file
         self.digest = ""
+        self.allowlist: list[str] = []
 
     def require_writable(self, lifecycle: StepLifecycle) -> None:
         response = lifecycle.response
@@ -111,6 +112,7 @@ class ExportLocation(StagedLocation):
                 "its policy requires an approval of each result (`each_version`), and the file is sent as soon as"
                 " it is recorded. Require an approval of the step instead",
             )
+        self.allowlist = lifecycle.require_permitted_output(self.name, "").columns
 
     def write(self, lifecycle: StepLifecycle, table: object) -> None:
         permitted = lifecycle.require_permitted_output(self.name, "")

@@ -136,7 +136,7 @@ class StepExports:
             for texts in read_project_policies(self._project):
                 # The node has already reported what is wrong with a malformed file.
                 with contextlib.suppress(KeyError, ValueError, RecursionError):
-                    policies.append(tomllib.loads(texts.files[texts.path].removeprefix("\ufeff")))
+                    policies.append(tomllib.loads(texts.files[texts.path]))
         return policies
 
     @property

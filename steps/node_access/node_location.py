@@ -35,6 +35,7 @@ from comity.node.client.local_node import (
 from comity.node.client.node_client import TIMEOUT_S
 from comity.node.client.step_schemas import ProjectPolicyFiles
 from comity.protocol.errors import ConfigError
+from comity.protocol.serialization.text_decoding import decode_text
 from comity.steps.storage.disk.local_paths import parse_local_path
 
 NodeLocation: TypeAlias = Path | WorkerAccess | LocalNode
@@ -120,9 +121,9 @@ def _read_policy_files(project: Path, policy: Path) -> ProjectPolicyFiles:
     times = [0]
 
     def read_file(path: Path) -> str:
-        with contextlib.suppress(OSError, ValueError):
+        with contextlib.suppress(OSError, ValueError, ConfigError):
             if (project / path).is_file() and (project / path).stat().st_size <= POLICY_FILE_BYTES_MAX:
-                files[str(path)] = (project / path).read_bytes().decode()
+                files[str(path)] = decode_text((project / path).read_bytes(), str(path))
                 times.append(int((project / path).stat().st_mtime))
         return files.get(str(path), "")
 
@@ -138,7 +139,7 @@ def _list_referenced_files(policy: str) -> tuple[str, ...]:
     Return nothing if the text is malformed. The node reports that error.
     """
     try:
-        values = tomllib.loads(policy.removeprefix("\ufeff"))
+        values = tomllib.loads(policy)
         roots = [str(entry["roots"]) for entry in values.get("recognises", ())]
     except (ValueError, TypeError, KeyError, RecursionError):
         return ()

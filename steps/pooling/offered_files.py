@@ -6,6 +6,7 @@ CSV cells are read as strings, because their types come from the table definitio
 from __future__ import annotations
 
 import re
+from collections.abc import Collection
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
@@ -13,24 +14,27 @@ from typing import Any, Final
 from comity.protocol.errors import ConfigError
 from comity.steps.tables import csv_cells
 from comity.steps.tables.arrow import Table, parse_written_table
-from comity.steps.tables.csv_normalization import MISSING_VALUE_PATTERN, NUMBER_PATTERNS, normalize_csv
+from comity.steps.tables.csv_header import MISSING_VALUE_PATTERN, ExpectedColumns
+from comity.steps.tables.csv_normalization import NUMBER_PATTERNS, normalize_csv
 from comity.steps.tables.formats import CsvSettings, FileFormatError, UnwritableError, build_unwritable_error
-from comity.steps.tables.pandas_types import get_schema_metadata, pc
+from comity.steps.tables.pandas_types import pc
 
 _FORMAT_ADVICE: Final = (
     "Save the file as Parquet, or as UTF-8 CSV with comma separators, decimal points, and column names in"
     " the first line."
 )
+_ENCODING_ADVICE: Final = (
+    "Specify the file's encoding with --encoding, such as `--encoding cp1252` for Western European Windows."
+    " If it isn't a text file, export the table as CSV."
+)
 _TOTAL: Final = re.compile(r"\s*((grand )?totals?|sum|summe|gesamt):?\s*", re.IGNORECASE)
 _BARE_NA: Final = re.compile(rb'("[^"]*")|(?<=[,\n])NA(?=[,\r\n]|\Z)')
-_ASSUMED_ENCODING_KEY: Final = b"comity: assumed encoding"
-"""The schema metadata key that stores the encoding that was assumed for the table's file."""
 
 
-def read_offered_file(path: Path, encoding: str = "") -> Table:
+def read_offered_file(path: Path, encoding: str = "", names: Collection[str] = ()) -> Table:
     """Read an offered CSV or Parquet file into an Arrow table, accepting common variants of CSV.
 
-    `encoding` applies to a CSV file that is not UTF-8 and has no byte order mark.
+    `encoding` applies to a CSV file that has no byte order mark. A title above a header with any of `names` is skipped.
 
     Raises:
         `ConfigError`: if the file can't be read, is not a table, or can be interpreted in more than one way.
@@ -39,12 +43,12 @@ def read_offered_file(path: Path, encoding: str = "") -> Table:
         data = path.read_bytes()
         if data.startswith(b"PAR1"):
             return parse_written_table(data, "parquet")
-        return _parse_csv(data, CsvSettings(encoding=encoding))
+        return _parse_csv(data, CsvSettings(encoding=encoding), ExpectedColumns.from_names(names))
     except OSError as exc:
         raise ConfigError(f"Cannot read {path}: {exc.strerror}. Specify a CSV or Parquet file.") from exc
     except FileFormatError as exc:
         # The encoding is the only reader setting that an offer supports.
-        advice = {"": exc.advice, "encoding": "Specify the file's encoding with --encoding."}
+        advice = {"": exc.advice, "encoding": _ENCODING_ADVICE}
         raise ConfigError(
             f"{path}: {exc.problem} {advice.get(exc.setting, _FORMAT_ADVICE)}".rstrip()
         ) from None
@@ -52,30 +56,14 @@ def read_offered_file(path: Path, encoding: str = "") -> Table:
         raise ConfigError(f"{path}: {exc}") from None
 
 
-def describe_assumed_encoding(table: Table) -> list[str]:
-    """Return a list with one warning if `read_offered_file` guessed the table's encoding, or else an empty list."""
-    encoding = get_schema_metadata(table.schema).get(_ASSUMED_ENCODING_KEY, b"").decode(errors="replace")
-    message = (
-        f"The file is not UTF-8, so Comity assumed that it is {encoding}. If it uses a different encoding,"
-        " specify it with --encoding, such as `--encoding cp1250` for Central European Windows."
-    )
-    return [message] if encoding else []
-
-
-def _parse_csv(data: bytes, settings: CsvSettings) -> Table:
+def _parse_csv(data: bytes, settings: CsvSettings, expected: ExpectedColumns) -> Table:
     try:
-        uniform = normalize_csv(data, settings, is_offer=True)
+        uniform = normalize_csv(data, settings, expected, is_offer=True)
     except FileFormatError as exc:
-        if exc.retry is not None:
-            table = _parse_csv(data, exc.retry)
-            if exc.setting != "encoding" or not exc.retry.encoding:
-                return table
-            metadata = {**get_schema_metadata(table.schema), _ASSUMED_ENCODING_KEY: exc.retry.encoding}
-            return table.replace_schema_metadata(metadata)
         if exc.setting != "decimal":
             raise
         table = _choose_decimal_format(
-            *(_parse_csv(data, replace(settings, decimal=separator)) for separator in ".,")
+            *(_parse_csv(data, replace(settings, decimal=separator), expected) for separator in ".,")
         )
         if table is None:
             raise

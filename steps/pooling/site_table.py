@@ -25,7 +25,6 @@ from comity.protocol.pooling.terms import Column, TableTerms
 from comity.steps.pooling.column_conversion import ConvertedColumns, convert_to_table_terms, find_site_column
 from comity.steps.pooling.layers import Array, GroupedRows, hash_splitmix64, np
 from comity.steps.pooling.measures import Measure
-from comity.steps.pooling.offered_files import describe_assumed_encoding
 from comity.steps.pooling.relations import NumericColumn, RelationFinder
 from comity.steps.pooling.response_history import NumberedVersion, ResponseHistory, RowNumbering
 from comity.steps.pooling.row_numbers import hash_column_values
@@ -64,7 +63,7 @@ class SiteTable:
 
     Attributes:
         column_errors: a message for the operator about each column that queries can't use.
-        assumptions: messages for the operator about the encoding and the time zone that were assumed.
+        assumptions: messages for the operator about the time zone that was assumed.
         is_unrecognized: true if these rows can't be matched to an earlier version for which aggregates were released.
             The site then responds as if it had lost its history of released aggregates.
         rows_after_cut: the number of rows that are excluded because they were added after the data cut.
@@ -119,10 +118,7 @@ class SiteTable:
             )
         converted = convert_in_time_zone(zone)
         self.column_errors = converted.errors | self.column_errors
-        self.assumptions[:0] = [
-            *describe_assumed_encoding(source),
-            *describe_time_zone_use(converted.zoned_columns, zone),
-        ]
+        self.assumptions[:0] = describe_time_zone_use(converted.zoned_columns, zone)
         self.rows = len(person)
         self.persons = int(np.count_nonzero(np.bincount(person)[1:]))
         order = np.argsort(person, kind="stable")

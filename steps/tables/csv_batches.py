@@ -65,29 +65,27 @@ def _iter_typed_parts(schema: Any, batches: Iterable[Table]) -> Iterator[bytes]:
         is_marked = pa.types.is_temporal(kind) or pa.types.is_decimal(kind)
         header.append(csv_cells.quote_if_needed(field.name, is_quoted=is_marked))
     formatted: Iterable[Table] = map(_format_batch, batches)
-    if all(name.startswith('"') for name in header):
-        for position, kind in enumerate(schema.types):
-            if pa.types.is_decimal(kind):
-                formatted = _quote_first_number(formatted, position)
+    for position in csv_cells.find_unmarked_columns(header, schema):
+        formatted = _quote_first_value(formatted, position)
     for cells in formatted:
         yield csv_cells.join_into_csv(header, cells.columns, blank_line=csv_cells.SINGLE_COLUMN_NULL)
 
 
-def _quote_first_number(batches: Iterable[Table], position: int) -> Iterator[Table]:
-    """Mark a column as decimals. Its first number is quoted only if a second follows, so batches wait until then."""
+def _quote_first_value(batches: Iterable[Table], position: int) -> Iterator[Table]:
+    """Mark a column with its type. Its first value is quoted only if a second follows, so batches wait until then."""
     waiting: list[Table] = []
-    numbers = 0
+    values = 0
     for batch in batches:
-        was_marked = numbers > 1
-        numbers += pc.count(batch.column(position)).as_py()
-        if was_marked or not numbers:
+        was_marked = values > 1
+        values += pc.count(batch.column(position)).as_py()
+        if was_marked or not values:
             yield batch
             continue
         waiting.append(batch)
-        if numbers > 1:
+        if values > 1:
             cells = pa.concat_tables(waiting).combine_chunks()
             waiting.clear()
-            marked = csv_cells.quote_first_number(cells.column(position))
+            marked = csv_cells.quote_first_value(cells.column(position))
             yield cells.set_column(position, cells.field(position).name, marked)
     yield from waiting
 
@@ -119,7 +117,9 @@ def _format_column(batch: Table, name: str) -> Any:
         return _format_floats(column.combine_chunks())
     # The second column prevents the special formatting of tables with only one column.
     pair = pa.table([column, pa.nulls(len(column))], names=[name, f"{name}_"])
-    return csv_cells.read_verbatim_cells(serialize_table(pair, "csv"), 2, [0])[0]
+    cells = csv_cells.read_verbatim_cells(serialize_table(pair, "csv"), 2, [0])[0]
+    # Only the first time in the whole file may have quotes, not the first in each batch.
+    return pc.utf8_trim(cells, '"') if pa.types.is_temporal(kind) else cells
 
 
 def _quote_texts(texts: Any) -> Any:

@@ -10,8 +10,9 @@ CSV has no types, so Comity marks some types with quotes, which other CSV reader
     "01067",2026-01-02 08:30:00.000000,7
 
 - A quoted cell, like `"01067"`, is text.
-- A column name with unnecessary quotes, like `"seen"`, marks a column of times or exact decimals. If every name is
-  quoted, as R writes them, a column of decimals also has its first number in quotes.
+- A column name with unnecessary quotes, like `"seen"`, marks a column of times or exact decimals. If the name
+  needs quotes anyway, or if it is a column of decimals and every name is quoted, as R writes them, the column also
+  has its first value in quotes.
 - The types of all other columns, like `n`, are inferred.
 
 If a file quotes every cell, its quotes carry no information, so all types are inferred. Even then, a column stays text
@@ -388,17 +389,27 @@ def serialize_table_to_csv(table: Any) -> bytes:
         for name, field in zip(names, table.schema, strict=True)
     ]
     cells = [_format_cells(column.combine_chunks(), text.combine_chunks()) for column, text in pairs]
-    if all(name.startswith('"') for name in header):
-        for position, field in enumerate(table.schema):
-            if pa.types.is_decimal(field.type):
-                cells[position] = quote_first_number(cells[position])
+    for position in find_unmarked_columns(header, table.schema):
+        cells[position] = quote_first_value(cells[position])
     return join_into_csv(header, cells, blank_line=SINGLE_COLUMN_NULL)
 
 
-def quote_first_number(texts: Any) -> Any:
-    """Mark a column as exact decimals in a file that quotes every column name.
+def find_unmarked_columns(header: Sequence[str], schema: Any) -> list[int]:
+    """Return the positions of the time and decimal columns whose quoted name isn't enough to mark their type."""
+    is_header_quoted = all(name.startswith('"') for name in header)
+    positions: list[int] = []
+    for position, field in enumerate(schema):
+        kind = field.type.value_type if pa.types.is_dictionary(field.type) else field.type
+        has_ambiguous_quotes = needs_quotes(field.name) or (is_header_quoted and pa.types.is_decimal(kind))
+        if has_ambiguous_quotes and _is_temporal_or_decimal(kind):
+            positions.append(position)
+    return positions
 
-    A column with only one number is returned unchanged, because a column in which all cells are quoted is text.
+
+def quote_first_value(texts: Any) -> Any:
+    """Mark a column as times or exact decimals if the quotes around its name can't.
+
+    A column with only one value is returned unchanged, because a column in which all cells are quoted is text.
     """
     positions = pc.indices_nonzero(has_value(texts))
     if len(positions) <= 1:
@@ -416,8 +427,8 @@ def read_typed_frame(data: bytes) -> Any:
     frame = _read_with_inferred_types(data, names)
     quoted, unquoted = _count_quotes(data, len(names))
     columns = _read_quoted_text_columns(data, quoted, unquoted)
-    plain = np.array([not _NEEDS_QUOTES.search(name) for name in names])
-    exact = np.flatnonzero(unquoted[1].astype(bool) & quoted[0].astype(bool) & plain).tolist()
+    has_mark = np.array([not needs_quotes(name) for name in names]) | (quoted[1] == 1)
+    exact = np.flatnonzero(unquoted[1].astype(bool) & quoted[0].astype(bool) & has_mark).tolist()
     for position, texts in _read_nullable_strings(
         data, len(names), [at for at in exact if at not in columns]
     ).items():
@@ -517,16 +528,20 @@ def get_quoted_columns(table: Any) -> list[str]:
     return columns
 
 
+def needs_quotes(text: str) -> bool:
+    return _NEEDS_QUOTES.search(text) is not None
+
+
 def quote_if_needed(text: str, *, is_quoted: bool = False) -> str:
     """Return a string as a CSV cell, in quotes if it needs them or `is_quoted` is true."""
-    return duckdb_types.quote_identifier(text) if is_quoted or _NEEDS_QUOTES.search(text) else text
+    return duckdb_types.quote_identifier(text) if is_quoted or needs_quotes(text) else text
 
 
 def quote_cells(column: Any, *, is_quoted: Any = False) -> Any:
     """Return a column as CSV cells, in quotes where needed or where `is_quoted`, a Boolean or a mask, is true."""
     texts = column.cast(pa.large_string())
-    needs_quotes = pc.or_(pc.match_substring_regex(texts, _NEEDS_QUOTES.pattern), is_quoted)
-    return pc.if_else(needs_quotes, _quote_all_cells(texts), texts) if pc.any(needs_quotes).as_py() else texts
+    mask = pc.or_(pc.match_substring_regex(texts, _NEEDS_QUOTES.pattern), is_quoted)
+    return pc.if_else(mask, _quote_all_cells(texts), texts) if pc.any(mask).as_py() else texts
 
 
 def parse_iso_datetimes(column: Any) -> Any:

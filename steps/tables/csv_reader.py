@@ -11,13 +11,15 @@ from __future__ import annotations
 
 import io
 from collections.abc import Iterable, Iterator
+from functools import partial
 from itertools import chain, count, islice
 from typing import Any, BinaryIO, Final
 
-from comity.steps.tables import csv_cells
+from comity.steps.tables import csv_cells, csv_lists
 from comity.steps.tables.arrow import Table, pa, pc, redact_errors, validate_column_names
 from comity.steps.tables.batches import read_next_batch
 from comity.steps.tables.csv_cells import arrow_csv
+from comity.steps.tables.csv_header import NO_EXPECTED_COLUMNS, ExpectedColumns
 from comity.steps.tables.csv_normalization import (
     CsvLayout,
     detect_csv_layout,
@@ -32,13 +34,13 @@ _BUFFER_BYTES: Final = 262_144
 _EXTRA_LINES_MAX: Final = 1_000
 """The number of lines by which a block may grow to reach the end of a quoted cell."""
 _NO_TEXT: Final = r"^[^\pL\pN]*$"
-_POSSIBLE_NOTE: Final = r"^$|^[^\pL\pN]|:[^\pL\pN]"
-"""Matches at least the first cell of every empty row, horizontal rule, end marker, and footnote."""
+"""Matches at least every cell that has only whitespace."""
 
 
 @redact_errors
 def open_csv_reader(
     file: BinaryIO,
+    expected: ExpectedColumns = NO_EXPECTED_COLUMNS,
     *,
     separator: str = "",
     encoding: str = "",
@@ -59,9 +61,13 @@ def open_csv_reader(
     )
     size = file.seek(0, io.SEEK_END)
     source = pa.PythonFile(file, "r")
-    layout = detect_csv_layout(lambda: io.BufferedReader(source.get_stream(0, size), _BUFFER_BYTES), settings)
+    layout = detect_csv_layout(
+        lambda: io.BufferedReader(source.get_stream(0, size), _BUFFER_BYTES), settings, expected
+    )
     validate_column_names(layout.column_names)
     schema = pa.schema(dict.fromkeys(layout.column_names, pa.string()), csv_cells.STREAMED_CELLS_METADATA)
+    if expected.is_list and _has_multi_line_cell(layout, schema):
+        layout.require_no_merged_rows(expected)
     numeric: list[str] = []
     if layout.may_have_local_numbers(decimal):
         numeric = find_local_numbers(layout, _iter_blocks(layout, schema), decimal)
@@ -74,11 +80,22 @@ def open_csv_reader(
     return pa.RecordBatchReader.from_batches(schema, iter_batches())
 
 
+def _has_multi_line_cell(layout: CsvLayout, schema: Any) -> bool:
+    """Check whether any cell has a line break, which is much quicker than to examine the lines of each cell."""
+    text = layout.file.open_text()
+    if not any('"' in block for block in iter(partial(text.read, BLOCK_CHARS), "")):
+        return False
+    if layout.has_units_row or any(map(csv_lists.LINE_BREAK.search, layout.names)):
+        return True
+    for table in _iter_blocks(layout, schema):
+        if any(csv_cells.has_regex_match(column, r"[\r\n]") for column in table.columns):
+            return True
+    return False
+
+
 def _iter_blocks(layout: CsvLayout, schema: Any) -> Iterator[Table]:
     """Yield all data rows of a file, as tables that each end with a complete row."""
     text = layout.file.open_text()
-    # The encoding has been checked, but the file may have changed since.
-    text.reconfigure(errors="strict")
     above = layout.lines_above_header
     table, above = _parse_strictly(layout, schema, islice(text, above, None), above, 0)
     yield table
@@ -147,16 +164,15 @@ def _parse_if_regular(layout: CsvLayout, schema: Any, block: str) -> Table | Non
         return None
     columns = table.select(layout.used_columns).columns
     unused = table.drop_columns([keys[position] for position in layout.used_columns]).columns
-    if any(column.null_count < len(column) for column in unused) or _may_have_non_data_row(table):
+    if any(column.null_count < len(column) for column in unused) or _may_have_empty_row(table):
         return None
     return pa.table(columns, schema=schema)
 
 
-def _may_have_non_data_row(table: Table) -> bool:
-    """Check whether any row has no letter or digit after its first cell, and could be something other than data."""
+def _may_have_empty_row(table: Table) -> bool:
+    """Check whether any row has no letter or digit. An empty row is data only if a row with a value follows it."""
     for position in range(table.num_columns):
-        pattern = _NO_TEXT if position else _POSSIBLE_NOTE
-        table = table.filter(pc.match_substring_regex(table.column(position).fill_null(""), pattern))
+        table = table.filter(pc.match_substring_regex(table.column(position).fill_null(""), _NO_TEXT))
         if not table.num_rows:
             return False
     return True

@@ -143,8 +143,11 @@ class _RewrittenFile:
         for name in names:
             texts = self._table.column(name)
             is_marker = self.is_quoted_marker[name]
-            if kinds[name] == "decimal" and is_header_quoted:
-                cells = csv_cells.quote_first_number(texts)
+            is_name_ambiguous = csv_cells.needs_quotes(name) or (
+                is_header_quoted and kinds[name] == "decimal"
+            )
+            if is_name_ambiguous and kinds[name] in _MARKED_KINDS:
+                cells = csv_cells.quote_first_value(texts)
             else:
                 texts = texts.fill_null("")
                 is_text = expected[name].notna().to_numpy() & (kinds[name] == "string")

@@ -41,25 +41,22 @@ class FileFormatError(UnwritableError):
     Attributes:
         advice: how to fix the problem.
         setting: the name of the setting that `advice` suggests changing, if any.
-        retry: the CSV settings to try next, if the file's content suggests some.
     """
 
-    def __init__(
-        self, problem: str, advice: str = "", setting: str = "", retry: CsvSettings | None = None
-    ) -> None:
+    def __init__(self, problem: str, advice: str = "", setting: str = "") -> None:
         super().__init__(CodedReason("not_a_table", message=f"{problem} {advice}".rstrip()), problem)
         self.advice = advice
         self.setting = setting
-        self.retry = retry
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CsvSettings:
-    """Options for reading a CSV file that a step wrote directly. Omitted options are detected automatically.
+    """Options for reading a CSV file that a step wrote directly. An ambiguous file needs some of them.
 
     Attributes:
         separator: The field delimiter.
-        encoding: The name of a text encoding that Python supports.
+        encoding: The name of a text encoding that Python supports. Required unless the file is UTF-8, or UTF-16 with
+            a byte order mark.
         decimal: The decimal separator, either "," or ".".
         header: The line number of the header row. Any lines above it are skipped.
         units: Whether the row below the header contains units. If so, that row is skipped.

@@ -60,8 +60,14 @@ def test_key_line_numbers_are_correct_in_complex_documents() -> None:
         ("tables", 1, "below", 1, "weight"): 25,
         ("absent",): None,
     }
-    for text in (TEXT, TEXT.replace("\n", "\r\n"), "\ufeff" + TEXT):
-        document = parse_toml(text.encode(), BYTES_MAX, "a.toml")
+    windows_text = TEXT.replace("\n", "\r\n")
+    for data in (
+        TEXT.encode(),
+        windows_text.encode(),
+        TEXT.encode("utf-8-sig"),
+        windows_text.encode("utf-16"),
+    ):
+        document = parse_toml(data, BYTES_MAX, "a.toml")
         assert {key: document.find_key_line(key) for key in lines} == lines
         assert document.values["name"] == '[tables]\nweight = 1 ""'
 
@@ -85,9 +91,9 @@ def test_document_with_typo_parses_or_raises_config_error(at: int, typed: str) -
     [
         ("a = 1\nb = 'é'".encode("latin-1"), "a.toml:2: the file is not valid UTF-8"),
         (b"\xef\xbb\xbfa = 1\n\xe9", "a.toml:2: the file is not valid UTF-8"),
-        ("a = 1".encode("utf-16"), "a.toml:1: the file is not valid UTF-8"),
-        ("a = 1".encode("utf-16-le"), "a.toml:1: the file is not valid UTF-8"),
-        ("a = 1".encode("utf-32-be"), "a.toml:1: the file is not valid UTF-8"),
+        ("a = 1".encode("utf-16")[:-1], "a.toml:1: the file is not valid UTF-16"),
+        ("a = 1".encode("utf-16-le"), "a.toml:1: the file contains a NUL character"),
+        ("a = 1".encode("utf-32-be"), "a.toml:1: the file contains a NUL character"),
         ("a = 1\nb = '\ud800'", "a.toml:2: the file is not valid UTF-8"),
         (
             "# \u2028\x85\na = 1\nb = “x”",

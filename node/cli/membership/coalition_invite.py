@@ -127,9 +127,7 @@ ApprovalOption = Annotated[
 ]
 EncodingOption = Annotated[
     str,
-    declare_option(
-        "NAME", "With --table, the encoding of CSV samples that are not UTF-8. Defaults to cp1252."
-    ),
+    declare_option("NAME", "With --table, the encoding of CSV samples that are not UTF-8, such as cp1252."),
 ]
 FingerprintOption = Annotated[
     str | None,

@@ -40,8 +40,7 @@ def generate_table_definitions(
     text = ""
     notes = list[str]()
     for (name, path), person in zip(files.items(), cycle(persons or [""]), strict=False):
-        table, assumptions = _infer_table_from_sample(name, path, person, encoding)
-        notes += [f"{name}: {assumption}" for assumption in assumptions]
+        table = _infer_table_from_sample(name, path, person, encoding)
         text += _format_table_toml(name, table, approval)
         if not person:
             guess = (
@@ -81,17 +80,15 @@ def _parse_table_option(sample: str) -> tuple[str, Path]:
     return name, Path(file).expanduser()
 
 
-def _infer_table_from_sample(
-    name: str, path: Path, person: str, encoding: str
-) -> tuple[ProposedTable, list[str]]:
+def _infer_table_from_sample(name: str, path: Path, person: str, encoding: str) -> ProposedTable:
     try:
-        from comity.steps.pooling.offered_files import describe_assumed_encoding, read_offered_file
+        from comity.steps.pooling.offered_files import read_offered_file
         from comity.steps.pooling.proposed_terms import propose_table
     except ModuleNotFoundError as exc:
         raise ConfigError(
             f"--table requires the {exc.name} package. Install Comity with the `tables` and `duckdb` extras."
         ) from exc
-    sample = read_offered_file(path, encoding)
+    sample = read_offered_file(path, encoding, [person] if person else [])
     # Pooled queries return only aggregates, and exist to group by columns such as a diagnosis.
     personal = list_possibly_personal_columns(name, sample.column_names)
     identifying = [column for column in personal if not is_special_category(column)]
@@ -104,7 +101,7 @@ def _infer_table_from_sample(
             f"{path}: None of the columns can be used as a key or a measure. Provide a sample with more"
             " rows, or define [[tables]] in a policy file and pass it with --policy."
         )
-    return table, describe_assumed_encoding(sample)
+    return table
 
 
 def _format_table_toml(name: str, table: ProposedTable, approval: str) -> str:

@@ -21,6 +21,7 @@ from comity.node.cli.terminal.options import JsonOption, declare_argument, decla
 from comity.node.cli.terminal.output import Console, Json, print_output
 from comity.node.cli.terminal.time_options import parse_time_option
 from comity.protocol.errors import ConfigError, DecodeError
+from comity.protocol.serialization.text_decoding import decode_text
 
 if TYPE_CHECKING:
     from comity.protocol.decision_inputs.evidence import Hardware, HardwareEvidence
@@ -47,8 +48,8 @@ def read_evidence_file(file: Path) -> bytes:
                 f"{file} is larger than {FILE_BYTES_MAX} bytes, which is too large to be evidence or an"
                 " endorsement."
             )
-    with suppress(ValueError):
-        text = data.decode("utf-16" if data[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig")
+    with suppress(ConfigError, ValueError):
+        text = decode_text(data, str(file))
         joined = "".join(text.split()).strip("\"'")
         if digits := re.fullmatch(r"(?:0x)?([0-9A-Fa-f:]+)", joined):
             return bytes.fromhex(digits[1].replace(":", ""))

@@ -8,7 +8,6 @@ from __future__ import annotations
 import re
 import shlex
 import stat
-from codecs import BOM_UTF8
 from collections import defaultdict
 from collections.abc import Collection
 from contextlib import suppress
@@ -59,12 +58,13 @@ from comity.node.coalition.warnings import FileWarning
 from comity.node.derived_state.export_entries import EXCEPTION, RETIRED, has_wildcard, is_default_entry
 from comity.node.messages.escaping import quote_for_shell
 from comity.node.node_dir.private_files import read_file, write_file
+from comity.node.node_dir.toml_edits import overwrite_toml_file
 from comity.node.signing.context import SigningContext
 from comity.protocol.bodies.governance import Policy
 from comity.protocol.decision_inputs.column_classes import filter_listed_columns
 from comity.protocol.errors import ComityError, ConfigError
 from comity.protocol.serialization.name_escaping import AssetName, unescape_asset_names
-from comity.protocol.serialization.toml_document import decode_text
+from comity.protocol.serialization.text_decoding import decode_text
 
 UNDECIDED: Final = "undecided"
 _DECISIONS: Final = ("keep", "withhold", "mask", "keep_personal", "plain")
@@ -829,7 +829,7 @@ def _apply_typed_decision(review: _ExportReview, answer: str) -> str:
 
 
 def _write_policy_file(path: Path, text: str, previous_text: str) -> None:
-    """Overwrite a policy file, preserving its line endings and byte order mark.
+    """Overwrite a policy file in UTF-8, preserving its line endings and any UTF-8 byte order mark.
 
     If the new text is invalid, the original content is restored.
     """
@@ -838,8 +838,7 @@ def _write_policy_file(path: Path, text: str, previous_text: str) -> None:
     path = path.resolve()
     original = path.read_bytes()
     mode = stat.S_IMODE(path.stat().st_mode)
-    text = text.replace("\n", "\r\n") if b"\r\n" in original else text
-    write_file(path, text.encode("utf-8-sig" if original.startswith(BOM_UTF8) else "utf-8"), mode=mode)
+    overwrite_toml_file(path, text)
     try:
         read_policy(path)
     except ComityError:

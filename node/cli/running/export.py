@@ -102,7 +102,7 @@ def export(
         bool, declare_flag("--allow-empty", "Send a file without rows even if the last delivery had rows.")
     ] = False,
     separator: Annotated[str, declare_option("CHAR", "A CSV source's delimiter. Detected by default.")] = "",
-    encoding: Annotated[str, declare_option("NAME", "A CSV source's encoding. Detected by default.")] = "",
+    encoding: Annotated[str, declare_option("NAME", "A CSV source's encoding, if it is not UTF-8.")] = "",
     header: Annotated[
         int, declare_number_option(0, 1_000, "The line number of a CSV source's header. Detected by default.")
     ] = 0,

@@ -100,9 +100,7 @@ WithoutColumnsOption = Annotated[
 ]
 EncodingOption = Annotated[
     str,
-    declare_option(
-        "NAME", "Encoding to use if a CSV file is not valid UTF-8. Defaults to cp1252.", "--encoding"
-    ),
+    declare_option("NAME", "Encoding of a CSV file that is not UTF-8, such as cp1252.", "--encoding"),
 ]
 TimeZoneOption = Annotated[
     str,
@@ -128,7 +126,6 @@ ReleaseWithheldOption = Annotated[
         " node withheld them because comparing them with earlier responses could reveal information about"
         " individuals.",
         "--release-withheld",
-        "--let-go",
     ),
 ]
 
@@ -162,9 +159,7 @@ _AGGREGATE_LABELS: Final = {"counts of rows": "row counts", "counts of persons":
 
 RequesterOption = Annotated[
     list[str] | None,
-    declare_option(
-        "MEMBER", "Only respond to queries from this member. May be repeated.", "--requester", "--asker"
-    ),
+    declare_option("MEMBER", "Only respond to queries from this member. May be repeated.", "--requester"),
 ]
 WithdrawOption = Annotated[
     str, declare_option("TABLE", "Withdraw the offer for this table. No more responses will be sent.")
@@ -180,7 +175,6 @@ MinGroupSizeOption = Annotated[
         "Minimum number of people in a group. Use this to set a higher minimum than the coalition's policy"
         " requires.",
         "--min-group-size",
-        "--least-group",
     ),
 ]
 AcceptLossOption = Annotated[

@@ -319,9 +319,11 @@ class FilesStorage(Storage[PreparedFile, StagedFile]):
             )
         try:
             if self.file_format == "csv":
+                from comity.steps.enforcement.written_csv import build_expected_columns
                 from comity.steps.tables.csv_normalization import normalize_csv
 
-                unrestricted = replace(unrestricted, data=normalize_csv(unrestricted.data, written))
+                data = normalize_csv(unrestricted.data, written, build_expected_columns(permitted))
+                unrestricted = replace(unrestricted, data=data)
             if permitted is not None and (
                 is_withholding_data(permitted)
                 or needs_pii_scan(permitted)

@@ -15,7 +15,6 @@ from comity.node.cli.membership.sample_tables import generate_table_definitions
 from comity.protocol.errors import ConfigError
 from comity.protocol.pooling.terms import Column, TableTerms
 from comity.steps.pooling.column_conversion import convert_to_table_terms, read_offered_file
-from comity.steps.pooling.offered_files import describe_assumed_encoding
 from comity.steps.tables.arrow import pa, pq
 from pooling_sites import open_site
 
@@ -116,18 +115,13 @@ def test_time_zone_can_be_corrected_before_first_response(tmp_path: Path) -> Non
         assert not site.history.commit_draft("waits")
 
 
-def test_assumed_encoding_is_reported_and_can_be_overridden(tmp_path: Path) -> None:
+def test_encoding_option_applies_unless_the_file_has_a_byte_order_mark(tmp_path: Path) -> None:
     text = "id;town;kg\n" + "".join(f"{n};{('Łódź', 'Kraków')[n % 2]};{60 + n},5\n" for n in range(20))
-    (file := tmp_path / "t.csv").write_text(text, "cp1250")
-    assert (
-        "is cp1252. If it uses a different encoding, specify it with --encoding"
-        in describe_assumed_encoding(read_offered_file(file))[0]
-    )
-    assert "assumed that it is cp1252" in generate_table_definitions([str(file)], ["id"], "")[1][0]
-    for encoding in ("cp1250", "utf-8", "utf-16"):
+    file = tmp_path / "t.csv"
+    for encoding in ("cp1250", "utf-8-sig", "utf-16"):
         file.write_text(text, encoding)
         table = read_offered_file(file, "cp1250")
-        assert (table["town"][0].as_py(), describe_assumed_encoding(table)) == ("Łódź", [])
+        assert table["town"][0].as_py() == "Łódź"
         terms, guesses = generate_table_definitions([str(file)], ["id"], "", "cp1250")
         assert ("Łódź" in terms, guesses) == (True, [])
 
@@ -135,5 +129,5 @@ def test_assumed_encoding_is_reported_and_can_be_overridden(tmp_path: Path) -> N
 @pytest.mark.parametrize("encoding", ["", "utf-8", "ascii"])
 def test_decoding_error_suggests_encoding_option(tmp_path: Path, encoding: str) -> None:
     (file := tmp_path / "t.csv").write_text("id,town\n1,Šaštín\n2,Piešťany\n", "cp1250")
-    with pytest.raises(ConfigError, match=r"Line \d, column 2.*--encoding"):
+    with pytest.raises(ConfigError, match=r"Line 2 .*--encoding"):
         read_offered_file(file, encoding)

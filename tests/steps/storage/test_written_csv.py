@@ -241,6 +241,35 @@ def test_malformed_file_is_never_read_as_merged_columns(tmp_path: Path, case: st
     assert measure_declared_location(path, "")[0].columns == ()
 
 
+@pytest.mark.parametrize("title", ["Report\n", "Report,\n,\n", "# Made by Ana\n"])
+def test_title_above_a_withheld_column_is_skipped(tmp_path: Path, title: str) -> None:
+    assert store_file(tmp_path, f"{title}ward,secret\nnorth,asthma\n", DROP) == b"ward\nnorth\n"
+
+
+@pytest.mark.parametrize("title", ["source,Office\n", "secret,report\n", "source,Office\nyear,2024\n"])
+def test_title_that_could_be_the_header_cannot_hide_a_withheld_column(tmp_path: Path, title: str) -> None:
+    with pytest.raises(UnwritableError, match="header"):
+        store_file(tmp_path, f"{title}ward,secret\nnorth,asthma\n", DROP)
+
+
+def test_value_that_equals_a_withheld_name_is_data(tmp_path: Path) -> None:
+    text = "ward,level\nnorth,secret\nsouth,open\nwest,secret\n"
+    assert store_file(tmp_path, text, DROP) == text.encode()
+
+
+def test_written_filter_list_with_rows_inside_a_cell_is_refused(tmp_path: Path) -> None:
+    permitted = replace(build_permitted_output("t", [], []), is_filter_list=True)
+    honest = 'id,note\n1021,"said stop\nby phone, twice"\n'
+    assert store_file(tmp_path, honest, permitted) == honest.encode()
+    with pytest.raises(UnwritableError, match="stray quote on line 2"):
+        store_file(tmp_path, 'id,note\n1021,"said stop\n1030,by phone 5"\n', permitted)
+
+
+def test_decimals_under_a_name_with_a_comma_survive_a_filter(tmp_path: Path) -> None:
+    data = store_file(tmp_path, 'secret,n,"sum, EUR"\nyes,1,"0.10"\nno,2,0.20\nno,3,0.30\n', FILTER)
+    assert read_values(data)["sum, EUR"] == [Decimal("0.20"), Decimal("0.30")]
+
+
 @pytest.mark.parametrize(
     "text", ["ward secret\nnorth asthma\n", "Report\nMarch\nall\nsites\nward;secret\nnorth;asthma\n"]
 )

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from datetime import date
+from decimal import Decimal
 from typing import Any
 
 import pandas as pd
@@ -153,3 +155,15 @@ def test_unquoted_na_from_r_is_read_as_null() -> None:
     """R writes names and texts in quotes, and `NA` without quotes."""
     table = parse_frame(b'"","site"\n"1","a"\n"2",NA\n')
     assert table["site"].isna().tolist() == [False, True]
+
+
+@pytest.mark.parametrize("others", [{}, {"id": [1, 2, 3]}, {"day": [date(2024, 1, 1)] * 3}])
+@pytest.mark.parametrize("name", ["amount", "amount, EUR", 'the "amount"'])
+@pytest.mark.parametrize(
+    "values", [[None, Decimal("0.10"), Decimal("-0.30")], [date(2024, 3, 5), None, date(2024, 3, 6)]]
+)
+def test_decimals_and_dates_keep_their_type_under_any_name(
+    others: dict[str, Any], name: str, values: list[Any]
+) -> None:
+    data = serialize_table(convert_to_arrow(pd.DataFrame({**others, name: values})), "csv")
+    assert convert_to_arrow(parse_frame(data))[name].to_pylist() == values

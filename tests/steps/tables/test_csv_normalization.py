@@ -26,7 +26,6 @@ LINES = PLAIN.splitlines()
 HEADER = LINES[0]
 SEMICOLONS = PLAIN.replace(",", ";").replace('"a; b"', "a, b")
 TABS = SEMICOLONS.replace(";", "\t")
-BARRED = SEMICOLONS.replace(";", " | ").replace("\n", "\n---|:--|--:|---|---\n", 1).splitlines()
 DECIMAL_COMMAS = SEMICOLONS.replace("61.5", "1.061,5").replace("80.25", "80,25")
 CELLS = st.text('a1,; \t"#.\n-', max_size=5) | st.sampled_from(["12", "1,5", "2024-03-05", "NA", "1.234"])
 
@@ -42,12 +41,6 @@ SAME = {
     "bars": SEMICOLONS.replace(";", "|"),
     "Excel's Unicode text": codecs.BOM_UTF16_LE + TABS.encode("utf-16-le"),
     "UTF-16 from elsewhere": codecs.BOM_UTF16_BE + PLAIN.encode("utf-16-be"),
-    "UTF-32": PLAIN.encode("utf-32"),
-    "Excel's line for the separator": "sep=,\r\n" + PLAIN,
-    "the same, with semicolons": '"sep=;"\n' + SEMICOLONS,
-    "the end of a DOS file": f"{PLAIN}\x1a",
-    "a fence": f"```csv\n{PLAIN}```\n",
-    "comments": f"# Exported: 2022-04-28\n# By: Zoë, Ana\n\n{PLAIN}",
     "empty lines above": f"\n\n{PLAIN}",
     "a line of spaces": PLAIN.replace("8,José", "   \n8,José"),
     "trailing rows of separators": PLAIN + ",,,,\n,,,,",
@@ -59,11 +52,6 @@ SAME = {
     "spaces around names": HEADER.replace(",", " , ") + PLAIN.removeprefix(HEADER),
     "an empty column without a name": "".join(line.replace(",", ",,", 1) + "\n" for line in LINES),
     "an empty first column": "".join(f",{line}\n" for line in LINES),
-    "a list with ruled lines": "".join(
-        f"-----\n|{line}|\n" for line in SEMICOLONS.replace(";", "  | ").splitlines()
-    ),
-    "a table of Markdown": "".join(f"| {line} |\n" for line in BARRED),
-    "a ruled line below the names": SEMICOLONS.replace("\n", "\n----;----;------;-----;------\n", 1),
 }
 
 
@@ -76,7 +64,9 @@ def test_unambiguous_dialects_normalize_to_same_csv(case: str) -> None:
 
 SET = {
     "cp1252": (PLAIN.encode("cp1252"), {"encoding": "cp1252"}),
-    "UTF-16 without a mark": (PLAIN.encode("utf-16-le"), {"encoding": "utf-16-le"}),
+    "Excel's line for the separator": ("sep=,\r\n" + PLAIN, {"header": 2}),
+    "comments": (f"# Exported: 2022-04-28\n# By: Zoë, Ana\n\n{PLAIN}", {"header": 4}),
+    "a ruled line below the names": (PLAIN.replace("\n", "\n----,----,---,---,---\n", 1), {"units": True}),
     "a title": (f"Nilane report,,,,\n,,,,\n{PLAIN}", {"header": 3}),
     "a title without separators": (f"Nilane report\n\n{PLAIN}", {"header": 3}),
     "names of groups": (f"Details,,Values,,\n{PLAIN}", {"header": 2}),
@@ -104,7 +94,7 @@ REFUSED = {
         "Line 5 .* has 4 fields",
     ),
     "names of rows": ('"time"\n"patient-17",1\n"patient-18",2\n', "row.names = FALSE"),
-    "a damaged letter": (PLAIN.encode().replace(b"Ana", b"An\xe1"), "Line 4, column 2 .*corrupted"),
+    "a damaged letter": (PLAIN.encode().replace(b"Ana", b"An\xe1"), "Line 4 .*not valid UTF-8"),
     "a quote that is not closed": (PLAIN.replace('b"', "b"), "Line 4 .*quote"),
     "a quote after a backslash": ('"n"\t"note"\n1\t"x"\n2\t"say \\"hi\\""\n', "Line 3 .*qmethod"),
     "a column without a name": (
@@ -112,19 +102,20 @@ REFUSED = {
         "line 1 of the CSV file: column 2 contains values but has no name",
     ),
     "two separators": ("a;b,c\n1;2,3\n", "separator"),
-    "a comment or names": ("# sites, all\nname,town\nanna,ulm\n", "header = 1"),
-    "umlauts in the names": ("Fall;Größe\n7;170\n".encode("cp1252"), "Line 1, column 2 .*encoding = "),
+    "a comment or names": ("# sites, all\nname,town\nanna,ulm\n", "header = 2"),
+    "umlauts in the names": ("Fall;Größe\n7;170\n".encode("cp1252"), "Line 1 .*encoding = "),
     "an umlaut in the title": (
         "Übersicht\nFall;n\n7;170\n".encode("cp1252"),
-        "Line 1, column 1 .*encoding = ",
+        "Line 1 .*encoding = ",
     ),
     "one space between the cells": ("case days\n4711 5\n", '`separator = " "`'),
     "columns of spaces": ("case    days\n4711    5\n", "appear to be separated by"),
-    "two equal names": ("n;n\n1;2\n", "columns 1 and 2 are both named 'n'"),
+    "two equal names": ("n;n\n1;2\n", "columns 1 and 2 have the same name"),
     "no names": (PLAIN.removeprefix(f"{HEADER}\n"), "Line 1 .* data instead of column names"),
     "no bytes": ("", "empty"),
-    "a Parquet file": (b"PAR1\x15\x04", 'Set `format = "parquet"`'),
-    "a web page": ("\n<!DOCTYPE html>\n<html>Log in", "an HTML page"),
+    "a fence": (f"{PLAIN}```\n", "Line 5 .* has 1 field"),
+    "UTF-16 without a mark": ("id,town\n".encode("utf-16-le"), '`encoding = "utf-16-le"`'),
+    "UTF-32": (PLAIN.encode("utf-32"), "set `encoding`"),
     "a workbook": (b"PK\3\4\x14\0", "Export the table as CSV"),
     "separated by spaces": ('"a" "b"\n"1" 2\n', "Line 1 .*quote"),
 }
@@ -175,17 +166,6 @@ def test_first_row_of_headerless_file_is_not_used_as_header(rows: str) -> None:
 @pytest.mark.parametrize(
     "rows",
     [
-        "site;2023;2024 ulm;1204;1310 bonn;877;901",
-        "site;2019;2024 ulm;high;low bonn;low;low",
-        "site;2025 ulm;1204 bonn;877",
-        "site;0;1 ulm;5;7 bonn;12;3",
-        "0;1;2 5.5;7.1;2 1.5;3.25;9",
-        ";0.05;0.5;0.95 ulm;1;2;3 bonn;2;4;6",
-        "site;1;2;5;9;20;30;40;50 ulm;1;2;3;2;1;0;5;4 bonn;2;4;6;7;1;1;3;9",
-        "id;0.1;0.5;1 7;1.5;2.5;9 8;1.25;2.75;8",
-        "site;2024-01;2024-02 ulm;12;14 bonn;8;9",
-        "name;01.03.2026;02.03.2026 anna;F;S bert;N;F",
-        "site;0-4;5-9 ulm;12;14 bonn;8;9",
         "ICD10;text I21.4;infarct J18.9;pneumonia",
         "id;Q1;Q2 1;A1;A2 2;A2;A1",
         "Name;Town Anna;Ulm Bert;Bonn",
@@ -194,10 +174,9 @@ def test_first_row_of_headerless_file_is_not_used_as_header(rows: str) -> None:
         "ward;days A;k.A. B;12",
         "ward;days A;unknown B;12 C;unknown",
         "name;dose anna; bert; carl;12",
-        "site;2023;2024",
     ],
 )
-def test_column_names_may_look_like_values(rows: str) -> None:
+def test_names_of_text_are_accepted_as_the_header(rows: str) -> None:
     text = rows.replace(" ", "\n").replace("_", " ") + "\n"
     assert normalize(text) == text.replace(";", ",")
     assert normalize(text.replace(";", ",")) == text.replace(";", ",")
@@ -209,13 +188,11 @@ MONTHS = "month;births\nJanuary;112\nFebruary;98\n"
 @pytest.mark.parametrize(
     ("text", "settings", "message"),
     [
-        (f"as of;31.03.2026\n{MONTHS}", {"header": 2}, "Set `header = 2`"),
+        (f"as of;31.03.2026\n{MONTHS}", {"header": 2}, "set `header` to"),
         (f"source;Office\n{MONTHS}", {"header": 2}, "Set `header = 2`, or `units"),
-        (f"report;births\nas of;March\n{MONTHS}", {"header": 3}, "Set `header = 3`"),
-        (f"births\n{MONTHS}", {"header": 2}, "Set `header = 2`"),
+        (f"report;births\nas of;March\n{MONTHS}", {"header": 3}, "set `header` to"),
+        (f"births\n{MONTHS}", {"header": 2}, "set `header = 2`"),
         (f"{MONTHS}source: Office\n", {}, "Line 4 .* has 1 field .*Remove the line if it is a note"),
-        (f"{MONTHS}source: Office;\n", {}, "Line 4 .* has 1 field separated"),
-        (f"{MONTHS};\nOffice;\n", {}, "Line 5 .* has 1 field separated"),
         (f"{MONTHS}month;births\nMarch;90\n", {}, "Line 4 .* repeats line 1"),
         (MONTHS.replace("\n", "\n;-\n", 1), {"units": True}, "Set `units = true`"),
     ],
@@ -232,8 +209,8 @@ def test_preamble_and_footer_lines_are_not_read_as_rows(
 def test_two_row_header_is_refused_with_actionable_advice() -> None:
     text = "ward;2025;;2026;\n;cases;days;cases;days\nheart;204;913;311;1009\n"
     for settings, message in (
-        ({}, r"spans lines 1 and 2\. Put one name for each column"),
-        ({"header": 2}, "columns 2 and 4 are both named 'cases'"),
+        ({}, "column 3 contains values but has no name"),
+        ({"header": 2}, "columns 2 and 4 have the same name"),
         ({"units": True}, "column 3 contains values but has no name"),
     ):
         with pytest.raises(UnwritableError, match=message):
@@ -302,7 +279,7 @@ def test_ambiguous_decimal_separator_is_refused(numbers: str, *, is_sure: bool) 
         "# a,b\n1,2\n",
         "#tag,town\n#a,ulm\n#b,bonn\n",
         "#tag,n\n#a,3\nb,4\n",
-        "site,2023,2024\nulm,1.5,2\n",
+        "site,n\nulm,1\nSource: Office,\n",
         "country,code\nNA,01067\nDE,1E10\n",
         'a,b\n"x\ny","1,5"\n 7,\n',
         'a\n\n1\n""\n',
@@ -369,8 +346,10 @@ def test_wrong_encoding_setting_for_utf8_file_is_refused() -> None:
         normalize(PLAIN, encoding="cp1252")
 
 
-def test_header_setting_allows_numeric_column_names() -> None:
-    text = "7,61.5\n1,2\n"
+@pytest.mark.parametrize("text", ["7,61.5\n1,2\n", "site,2023,2024\nulm,1.5,2\n"])
+def test_header_setting_allows_numeric_column_names(text: str) -> None:
+    with pytest.raises(UnwritableError, match="`header = 1`"):
+        normalize(text)
     assert normalize(text, header=1) == text
 
 

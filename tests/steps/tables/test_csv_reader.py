@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from comity.steps.tables import csv_cells, csv_normalization, csv_reader
+from comity.steps.tables import csv_cells, csv_normalization, csv_reader, csv_text
 from comity.steps.tables.arrow import parse_written_table, serialize_table
 from comity.steps.tables.csv_normalization import normalize_csv
 from comity.steps.tables.csv_reader import open_csv_reader
@@ -103,10 +103,7 @@ def test_cells_keep_their_text_and_empty_strings_differ_from_nulls(line_ending: 
         '1,north,"2\n2,secret,3\n',
         '1,"north,2\n2,"secret",3\n',
         '1,"secret"x,2\n',
-        "* secret,,\n",
-        "Source: secret,,\n",
-        "\nsecret,,\n",
-        ",,\nsecret,,\n,,\n",
+        "\nSource: secret\n",
     ],
 )
 @pytest.mark.parametrize("line_ending", ["\n", "\r\n", "\r"])
@@ -157,8 +154,20 @@ def test_dialects_are_read_as_in_written_files(
     assert isinstance(streamed_result, str) == is_refused
 
 
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be", "utf-32", "cp850", "mac_roman"])
+def test_encoding_setting_accepts_pythons_codec_names(encoding: str) -> None:
+    text = f"{ROWS}1,Zoë,2\n"
+    assert read_table(text.encode(encoding), encoding=encoding) == read_table(text)
+
+
+def test_invalid_byte_is_reported_with_its_line(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(csv_text, "_BLOCK_BYTES", 64)
+    with pytest.raises(UnwritableError, match=r"Line 152 .* not valid UTF-8\. Set `encoding`"):
+        read_table(ROWS.encode() + b"1,Zo\xeb,2\n")
+
+
 def test_line_longer_than_the_limit_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(csv_normalization, "_DECODE_BLOCK_BYTES", 16)
+    monkeypatch.setattr(csv_text, "_BLOCK_BYTES", 16)
     monkeypatch.setattr(csv_cells, "ROW_BYTES_MAX", 50)
     assert read_table(f"{ROWS}1,{'x' * 46},2\n").num_rows == 151
     with pytest.raises(UnwritableError, match=r"Line 152 .* longer"):
@@ -193,7 +202,7 @@ def write_random_csv(rng: random.Random, separator: str) -> tuple[str, list[list
 def use_random_blocks(rng: random.Random, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(csv_reader, "BLOCK_CHARS", rng.choice([1, 7, 40, 300]))
     monkeypatch.setattr(csv_reader, "_EXTRA_LINES_MAX", rng.choice([0, 1, 50]))
-    monkeypatch.setattr(csv_normalization, "_DECODE_BLOCK_BYTES", rng.choice([3, 64]))
+    monkeypatch.setattr(csv_text, "_BLOCK_BYTES", rng.choice([3, 64]))
     monkeypatch.setattr(csv_reader, "_BUFFER_BYTES", rng.choice([1, 5, 64]))
 
 
