@@ -7,6 +7,7 @@ import uuid
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field, replace
+from itertools import chain
 from pathlib import Path
 from typing import Any, Final
 
@@ -46,6 +47,7 @@ from comity.steps.python_api.assets import Asset
 from comity.steps.python_api.step import Version, build_step_request, log, run_governed_block
 from comity.steps.storage.interfaces import FileError
 from comity.steps.tables.arrow import pa
+from comity.steps.tables.csv_header import ExpectedColumns
 from comity.steps.tables.formats import CsvSettings, UnwritableError
 
 _FOLDER_PREFIX: Final = "comity-export-"
@@ -120,7 +122,9 @@ class Export:
 
     def _create_list_source(self, entry: ListImport) -> Source:
         if _has_table_suffix(entry.source):
-            return self._create_file_source(entry.source, entry.csv)
+            source = self._create_file_source(entry.source, entry.csv)
+            source.expected_columns = ExpectedColumns.from_names([entry.id_column], is_list=True)
+            return source
         if not self._options.table or "://" in entry.source:
             raise ConfigError(
                 f"The source of the list {entry.asset} must be a .csv or .parquet file, or the name of a table in"
@@ -267,8 +271,12 @@ class Export:
             imported = [escape_asset_name(entry.asset) for entry in options.lists]
             request = replace(request, outputs=outputs, imported_lists=imported)
         request = self._authorize(request)
-        if route is not None and not inputs and self._needs_approval(request):
-            request = replace(request, route=replace(route, source_rows=self._count_source_rows()))
+        if route is not None and not inputs:
+            allowlist = self._predict_approved_columns(request)
+            if allowlist is not None:
+                request = replace(
+                    request, route=replace(route, source_rows=self._count_source_rows(allowlist))
+                )
         facts = InputFacts(writes={each.name: source.describe_writes(each.name) for each in locations})
         self._show_progress(f"requesting a permit for {name}")
         with (
@@ -280,6 +288,8 @@ class Export:
             if inputs:
                 self._show_progress(f"comparing the source with the record of {inputs[0].name}")
                 step.read(inputs[0].name, pa.Table)
+            if route is not None:
+                source.expected_columns = ExpectedColumns.from_names(output.allowlist)
             with _report_file_errors(f"Cannot read the source of {name}"):
                 reader = source.open_reader()
                 source.require_claimed_columns(reader.schema.names)
@@ -290,17 +300,21 @@ class Export:
             self.report.intent = step.intent
         return step.versions[0]
 
-    def _needs_approval(self, request: StepRequest) -> bool:
+    def _predict_approved_columns(self, request: StepRequest) -> list[str] | None:
+        """Return the columns that an approval would allow, or `None` if the export needs no approval."""
         # The request for the permit reports any error.
         with suppress(NodeError):
             prediction = self.client.explain(replace(request, route=None))
-            return any(need.code == "approval" for need in prediction.needs)
-        return False
+            if any(need.code == "approval" for need in prediction.needs):
+                outputs = list(chain(prediction.outputs, *prediction.lifted))
+                return outputs[0].columns if outputs else []
+        return None
 
-    def _count_source_rows(self) -> int:
+    def _count_source_rows(self, allowlist: list[str]) -> int:
         """Count the source's rows for the approver, because no record specifies them."""
         self._show_progress("counting the source's rows for the approver")
         source = self._create_source()
+        source.expected_columns = ExpectedColumns.from_names(allowlist)
         with (
             translate_store_errors(StepRefused, f"Cannot read the source of {self._asset.name}", None),
             source.open_snapshot(),

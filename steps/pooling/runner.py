@@ -349,7 +349,8 @@ class SiteRunner(Runner):
 
     def _read_file(self, data: OfferedData) -> Any:
         if self._file is None:
-            self._file = read_offered_file(Path(data.form.file), data.form.encoding)
+            names = [data.form.columns.get(name, name) for name in data.terms.names]
+            self._file = read_offered_file(Path(data.form.file), data.form.encoding, names)
         return self._file
 
     def _get_permitted_table(self, lifecycle: StepLifecycle, data: OfferedData) -> SiteTable:

@@ -270,7 +270,7 @@ def test_advice_in_a_lists_csv_errors_can_be_pasted(shop, has_two_lists):
     shop.start(FILTERED + '\nonly_listed = { id = "lists/consents" }' * has_two_lists)
     Path("customers.csv").write_text(CUSTOMERS.replace("north", "Köln"))
     Path("consents.csv").write_text("person,city\n007,Köln\n8,Köln\n")
-    Path("opt_outs.csv").write_bytes("Opt-outs\n\nperson;city\n8;Köln\n9;Bonn\n".encode("cp1252"))
+    Path("opt_outs.csv").write_bytes("2024\n\nperson;city\n8;Köln\n9;Bonn\n".encode("cp1252"))
     options = [*LIST, *consents]
     for _ in ("encoding", "header"):
         *_, advice = re.findall(r"`(--.*?)`", shop.export(*options, status=1)["error"]["message"])

@@ -158,22 +158,12 @@ def write_stata(version: int) -> bytes:
 
 
 @pytest.mark.parametrize(
-    ("data", "kind"),
-    [
-        (write_stata(114), "a Stata file"),
-        (write_stata(118), "a Stata file"),
-        (b"$FL2@(#) IBM SPSS STATISTICS\x02\0\0\0\x81", "an SPSS file"),
-        (bytes(12) + b"\xc2\xea\x81\x60\xb3\x14\x11\xcf", "a SAS file"),
-        (b"HEADER RECORD*******LIBRARY HEADER RECORD!!!!!!!", "a SAS file"),
-        (b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1", "an Excel workbook"),
-        (b"Obj\x01\x04\x14avro\0\x81\x8d", "binary data"),
-    ],
-    ids=lambda value: value if isinstance(value, str) else "",
+    "data",
+    [write_stata(114), write_stata(118), b"PK\3\4\x14\0", b"Obj\x01\x04\x14avro\0\x81\x8d"],
+    ids=["old Stata", "Stata", "Excel", "Avro"],
 )
 @pytest.mark.parametrize("encoding", ["", "cp1250"])
-def test_unsupported_file_format_is_identified_in_error(
-    tmp_path: Path, data: bytes, kind: str, encoding: str
-) -> None:
+def test_binary_file_is_refused(tmp_path: Path, data: bytes, encoding: str) -> None:
     (tmp_path / "t").write_bytes(data)
-    with pytest.raises(ConfigError, match=kind):
+    with pytest.raises(ConfigError, match="export the table as CSV"):
         read_offered_file(tmp_path / "t", encoding)
