@@ -10,7 +10,6 @@ import re
 import textwrap
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
-from types import ModuleType
 from typing import Any, Final
 
 from manual import ROOT
@@ -79,7 +78,7 @@ def _render_module(name: str, names: Sequence[str], shown: dict[int, str]) -> It
     `shown` maps the ID of each object that is already documented to its title, so that a re-export can refer to it.
     """
     module = importlib.import_module(name)
-    values = {export: getattr(module, export) for export in names or _list_exports(module)}
+    values = {export: getattr(module, export) for export in names or module.__all__}
     callables = [export for export, value in values.items() if callable(value)]
     for symbol in sorted(
         callables, key=lambda symbol: (symbol[0].isupper(), _get_exception_depth(values[symbol]), symbol)
@@ -96,15 +95,6 @@ def _render_module(name: str, names: Sequence[str], shown: dict[int, str]) -> It
             yield from _render_function(title, value)
     if constants := [f"`{export}`" for export in values if export not in callables]:
         yield from ("### Constants", ", ".join(constants))
-
-
-def _list_exports(module: ModuleType) -> list[str]:
-    """Return the names that a module assigns to `__all__`, without the aliases that it appends with `+=`."""
-    return next(
-        ast.literal_eval(statement.value)
-        for statement in ast.parse(inspect.getsource(module)).body
-        if isinstance(statement, ast.Assign) and ast.unparse(statement.targets[0]) == "__all__"
-    )
 
 
 def _get_exception_depth(value: object) -> int:
@@ -159,7 +149,7 @@ def _list_public_members(kind: type, names: Sequence[str] = ()) -> list[tuple[st
 def _render_client() -> Iterator[str]:
     """Yield the Markdown for the local API client, as tables because it has many small methods and types."""
     module = importlib.import_module("comity.node.client")
-    values = {name: getattr(module, name) for name in _list_exports(module)}
+    values = {name: getattr(module, name) for name in module.__all__}
     client = values.pop("NodeClient")
     yield "## Module `comity.node.client`"
     yield "`comity.node.client.NodeClient` is the Python client for the [local API](local-api.md)."

@@ -412,7 +412,7 @@ async def test_errors_are_returned_as_problem_details(solo_node: InProcessNode) 
         "inputs": [],
     }
     context = measured | {"distributions_count": 2**63}
-    invalid_body = json.dumps(fields | {"context": context}).encode()
+    invalid_body = json.dumps(fields | {"context": context, "unloaded": []}).encode()
     cases = [
         (build_http_request("GET", "/v1/nothing", bridge_token), 404, "not_found"),
         (build_http_request("DELETE", "/v1/steps", bridge_token), 405, "method_not_allowed"),

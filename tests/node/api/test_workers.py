@@ -331,7 +331,7 @@ async def test_worker_sees_only_held_runs_for_its_own_assets(temp_dir: Path) -> 
 
 async def test_preview_worker_is_limited_to_its_environment(temp_dir: Path) -> None:
     async with run_worker_host(temp_dir) as served:
-        access = await served.issue("trial", "**", realm="preview/trial")
+        access = await served.issue("trial", "**", environment="preview/trial")
         with pytest.raises(
             NotPermittedError,
             match="environment production, but the token for the worker trial is limited to preview/trial",

@@ -1,10 +1,19 @@
-"""Tests that the client refuses an older node, whose responses could otherwise look like permission."""
+"""Tests that the client refuses an older node, and that the node rejects a step from before 0.8.0."""
 
+import msgspec
 import pandas as pd
 import pytest
 
 import comity
-from comity.node.client import InvalidTokenError, NodeClient, NodeUnreachableError, NotFoundError
+from api_calls import build_step_request, run_solo_node
+from comity.node.client import (
+    InvalidRequestError,
+    InvalidTokenError,
+    NodeClient,
+    NodeUnreachableError,
+    NotFoundError,
+    StepResponse,
+)
 from comity.node.client.node_errors import NodeOutdatedError
 from fake_node import FakeNode, create_fake_node_directory, decide_execute
 
@@ -65,3 +74,17 @@ def test_step_does_not_run_under_a_permit_from_an_older_node(node, tmp_path, mon
     assert [cause.code for cause in raised.value.causes] == ["node_outdated"]
     assert [path for path, _ in node.calls] == ["/v1/steps"]
     assert not list(tmp_path.rglob("*.parquet"))
+
+
+async def test_node_rejects_a_step_from_before_0_8_0(temp_dir):
+    fields = msgspec.to_builtins(build_step_request("plain/a"))
+    older_fields = {name: value for name, value in fields.items() if name not in ("route", "unloaded")}
+
+    def submit(client):
+        with pytest.raises(InvalidRequestError, match="unloaded"):
+            client._post("/v1/steps", older_fields, StepResponse)
+        return client._post("/v1/steps", fields, StepResponse)
+
+    async with run_solo_node(temp_dir) as node:
+        assert (await node.call_api(submit)).intent
+        assert len(await node.call_api(NodeClient.list_intents, "reader")) == 1

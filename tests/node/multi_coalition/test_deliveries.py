@@ -300,7 +300,7 @@ async def test_worker_confirms_only_versions_in_its_scope(temp_dir):
         request = DeliveryRequest(lineage["target"], ROUTE.destination, ROWS_DIGEST, 4)
         outsiders = [
             await served.issue("etl", "plain/a"),
-            await served.issue("trial", "**", realm="preview/trial"),
+            await served.issue("trial", "**", environment="preview/trial"),
         ]
         for access in outsiders:
             with pytest.raises(NotPermittedError):

@@ -455,16 +455,15 @@ def test_new_rows_are_excluded_until_next_data_cut(members, table):
 
 
 @pytest.mark.slow
-def test_offer_reports_assumed_encoding_and_time_zone_and_accepts_overrides(members, tmp_path, monkeypatch):
+def test_offer_requires_an_encoding_and_reports_the_assumed_time_zone(members, tmp_path, monkeypatch):
     institute, north, _ = members
     file = tmp_path / "stays.csv"
     rows = [f"{n},Łódź,2023-12-31 {23 if n < 8 else 12}:30:00+00\n" for n in range(20)]
     file.write_text("id,town,dźa\n" + "".join(rows), "cp1250")
     question = "SELECT town, year(day) AS year, count(*) AS n FROM stays GROUP BY ALL ORDER BY year"
     monkeypatch.setenv("TZ", "America/New_York")
-    assert "assumed that it is cp1252" in north.run_for_output("offer", file, status=1)
-    offer_table(north, institute, "stays", file, "--column", "day=dŸa")
-    assert "assumed that it is cp1252" in north.run_for_output("offer")
+    assert "--encoding cp1252" in north.run_for_output("offer", file, status=1)
+    offer_table(north, institute, "stays", file, "--column", "day=dŸa", "--encoding", "cp1252")
     assert "converted to dates in the America/New_York time zone" in north.run_for_output("offer")
     assert [(row["town"], row["n"]) for row in institute.comity("pool", question)["rows"]] == [("£ódŸ", 20)]
 

@@ -141,7 +141,7 @@ def test_detects_background_processes_without_subreaper_support(
 
 RUNNER_SCRIPT = """
 import sys
-from comity.steps.exec import command as process_command
+from comity.steps.exec import child_processes as process_command
 process_command.LEFTOVER_WAIT_S = 0.0
 print(process_command.run_command(("sh", "-c", sys.argv[1]), {}, print))
 """
