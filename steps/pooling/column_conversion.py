@@ -22,8 +22,8 @@ from comity.steps.pooling.time_zones import (
     has_time_zone,
 )
 from comity.steps.tables.arrow import Table, replace_view_types
+from comity.steps.tables.csv_header import MISSING_VALUE_PATTERN
 from comity.steps.tables.csv_normalization import (
-    MISSING_VALUE_PATTERN,
     NUMBER_PATTERNS,
     THOUSANDS_SEPARATORS,
     UNICODE_MINUS,
