@@ -418,12 +418,17 @@ class _Node:
 
         Normally, the failed coalition is the one whose task raised the error. A `StoreError` is an exception, because
         one coalition's task can use another coalition's store. In that case, the file path in the error message
-        identifies the failed coalition. If the node-wide database failed, no coalition can continue.
+        identifies the failed coalition.
+
+        Raises:
+            `StoreError`: if the node-wide database failed, because no coalition can continue without it.
         """
         cause = _unwrap_exception_group(error)
         if isinstance(cause, StoreError):
             if str(self.node_database_path) in str(cause):
-                return
+                raise StoreError(
+                    f"The node stopped because its node-wide database failed ({cause}). Run `comity node doctor`."
+                ) from error
             files = (
                 (
                     coalition_home,

@@ -92,27 +92,25 @@ def _resolve_conflict(existing: NodeRow | None, row: NodeRow, stores: Collection
     """Return the rows to save when `row` is copied and the database already has `existing` under its key."""
     if existing is None or existing == row:
         return [row]
-    match existing, row:
-        case FileCheckRow() as old, FileCheckRow() as new:
-            # The later attempt's upload replaced the file.
-            is_newer = _find_record_time(stores, new.start) > _find_record_time(stores, old.start)
-        case RelationRow() as old, RelationRow() as new:
-            is_newer = _should_replace_build(old, new, stores)
-        case VersionFactsRow() as old, VersionFactsRow() as new if old.generation == new.generation:
-            lost_write = max(old.has_lost_write, new.has_lost_write)
-            return [
-                replace(old, view_sources=old.view_sources or new.view_sources, has_lost_write=lost_write)
-            ]
-        case VersionFactsRow() as old, VersionFactsRow() as new:
-            is_newer = new.generation > old.generation
-        case VersionRelationRow() as old, VersionRelationRow() as new:
-            is_newer = new.generation > old.generation
-        case DatasetRow() as old, DatasetRow():
-            # The rows have no time, so both are retained. The check for undeclared reads searches every environment.
-            return [row, replace(old, realm=f"{old.realm} {old.namespace} {old.name}")]
-        case _:
-            # The other rows protect no data, and later steps replace them.
-            is_newer = False
+    if isinstance(existing, DatasetRow):
+        # The rows have no time, so both are retained. The check for undeclared reads searches every environment.
+        return [row, replace(existing, realm=f"{existing.realm} {existing.namespace} {existing.name}")]
+
+    # A row that protects no data is never chosen over the existing one, because later steps replace it anyway.
+    is_newer = False
+    if isinstance(existing, FileCheckRow) and isinstance(row, FileCheckRow):
+        # The later attempt's upload replaced the file.
+        is_newer = _find_record_time(stores, row.start) > _find_record_time(stores, existing.start)
+    elif isinstance(existing, RelationRow) and isinstance(row, RelationRow):
+        is_newer = _should_replace_build(existing, row, stores)
+    elif isinstance(existing, VersionRelationRow) and isinstance(row, VersionRelationRow):
+        is_newer = row.generation > existing.generation
+    elif isinstance(existing, VersionFactsRow) and isinstance(row, VersionFactsRow):
+        if row.generation == existing.generation:
+            view_sources = existing.view_sources or row.view_sources
+            lost_write = max(existing.has_lost_write, row.has_lost_write)
+            return [replace(existing, view_sources=view_sources, has_lost_write=lost_write)]
+        is_newer = row.generation > existing.generation
     return [row] if is_newer else []
 
 

@@ -17,7 +17,7 @@ async def test_worker_saves_only_descriptions_in_its_scope(temp_dir):
     async with run_worker_host(temp_dir) as served:
         workers = {
             "own": await served.issue("etl", "plain/a"),
-            "preview": await served.issue("trial", "**", realm="preview/trial"),
+            "preview": await served.issue("trial", "**", environment="preview/trial"),
         }
         for text, access in workers.items():
             client = ModelLineageClient(NodeClient.from_worker_access(access))

@@ -21,6 +21,7 @@ from comity.node.core import service
 from comity.node.core.core import CoalitionCore
 from comity.node.core.node_state import NodeState
 from comity.node.maintenance import backup
+from comity.node.maintenance.state_migration import copy_node_rows, finish_migration
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.run import read_node_directory, run_node
 from comity.node.store import state_rows
@@ -211,7 +212,7 @@ def test_node_stops_if_its_node_wide_database_fails_at_runtime(study, monkeypatc
             raise StoreError(failures.pop())
 
     monkeypatch.setattr(CoalitionCore, "run_maintenance", maintain)
-    assert "store-node.sqlite3" in run_node_until_error(study.north)
+    assert "comity node doctor" in run_node_until_error(study.north)
 
 
 @pytest.mark.parametrize("content", [None, b"", b"damaged" * 1_000], ids=["missing", "empty", "damaged"])
@@ -349,6 +350,20 @@ def test_rows_of_a_store_that_is_repaired_after_the_migration_are_copied(study):
     store.write_bytes(original)
     start(study)
     assert_state_is_enforced(study)
+
+
+def test_rows_that_were_copied_before_a_crash_do_not_replace_later_ones(tmp_path):
+    home = NodeDirectory(tmp_path)
+    old, new = (state_rows.DatasetRow("production", "asset", "", "file", name) for name in ("old", "new"))
+    with closing(Store(home.node_database)) as database, closing(Store(home.store)) as store:
+        store.save(old)
+        copy_node_rows(database, {home: store})
+        database.save(new)
+        finish_migration(database, home, store)
+        assert (database.find_all(state_rows.DatasetRow), store.find_all(state_rows.DatasetRow)) == (
+            [new],
+            [],
+        )
 
 
 def test_node_rows_are_accessed_only_through_their_owner():
