@@ -15,7 +15,7 @@ from comity.protocol.errors import ConfigError
 from comity.steps.tables import csv_cells
 from comity.steps.tables.arrow import Table, parse_written_table
 from comity.steps.tables.csv_header import MISSING_VALUE_PATTERN, ExpectedColumns
-from comity.steps.tables.csv_normalization import NUMBER_PATTERNS, normalize_csv
+from comity.steps.tables.csv_normalization import NUMBER_PATTERNS, TOTALS_LABEL, normalize_csv
 from comity.steps.tables.formats import CsvSettings, FileFormatError, UnwritableError, build_unwritable_error
 from comity.steps.tables.pandas_types import pc
 
@@ -27,7 +27,6 @@ _ENCODING_ADVICE: Final = (
     "Specify the file's encoding with --encoding, such as `--encoding cp1252` for Western European Windows."
     " If it isn't a text file, export the table as CSV."
 )
-_TOTAL: Final = re.compile(r"\s*((grand )?totals?|sum|summe|gesamt):?\s*", re.IGNORECASE)
 _BARE_NA: Final = re.compile(rb'("[^"]*")|(?<=[,\n])NA(?=[,\r\n]|\Z)')
 
 
@@ -69,7 +68,7 @@ def _parse_csv(data: bytes, settings: CsvSettings, expected: ExpectedColumns) ->
             raise
         return table
     table = parse_written_table(uniform, "csv")
-    if _TOTAL.fullmatch(str(table.column(0)[-1]) if table.num_rows else ""):
+    if TOTALS_LABEL.fullmatch(str(table.column(0)[-1]) if table.num_rows else ""):
         raise build_unwritable_error(
             "not_a_table", "The last row contains totals, which would be counted twice. Delete that row."
         )

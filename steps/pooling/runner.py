@@ -411,7 +411,7 @@ class SiteRunner(Runner):
             )
         permitted_rows = source.append_column(_POSITION_COLUMN, pa.array(np.arange(source.num_rows)))
         if permitted is not None:
-            applied_obligations = [*versions.met, *versions.met_groups] if versions is not None else []
+            applied_obligations = versions.met if versions is not None else []
             with_position = replace(permitted, columns=[*permitted.columns, _POSITION_COLUMN])
             permitted_rows = collect_table(
                 apply_permit_to_table(permitted_rows, with_position, applied_obligations)

@@ -58,6 +58,8 @@ NUMBER_PATTERNS: Final = {
     for sign, other, minus in ((",", ".", rf"\-{UNICODE_MINUS}"), (".", ",", r"\-"))
 }
 """The number pattern for each decimal separator. It accepts `,5`, which SPSS writes for 0,5, but not `+49 221 478`."""
+TOTALS_LABEL: Final = re.compile(r"\s*((grand )?totals?|sum|summe|gesamt):?\s*", re.IGNORECASE)
+"""Matches the first cell of a spreadsheet's row of totals."""
 _CODE: Final = re.compile(r"\s*[0-9]+([. ][0-9]{3})+\s*", re.ASCII)
 """Matches a cell such as `100.200`, which is either a code or an integer with thousands separators."""
 _ANY_NUMBER: Final = re.compile("|".join(NUMBER_PATTERNS.values()))

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import io
 from collections.abc import Iterable, Iterator
-from functools import partial
 from itertools import chain, count, islice
 from typing import Any, BinaryIO, Final
 
@@ -21,12 +20,13 @@ from comity.steps.tables.batches import read_next_batch
 from comity.steps.tables.csv_cells import arrow_csv
 from comity.steps.tables.csv_header import NO_EXPECTED_COLUMNS, ExpectedColumns
 from comity.steps.tables.csv_normalization import (
+    TOTALS_LABEL,
     CsvLayout,
     detect_csv_layout,
     find_local_numbers,
     rewrite_local_numbers,
 )
-from comity.steps.tables.formats import CsvSettings
+from comity.steps.tables.formats import CsvSettings, FileFormatError
 
 BLOCK_CHARS: Final = 2 * 1_048_576
 """The approximate number of characters in a batch."""
@@ -66,31 +66,48 @@ def open_csv_reader(
     )
     validate_column_names(layout.column_names)
     schema = pa.schema(dict.fromkeys(layout.column_names, pa.string()), csv_cells.STREAMED_CELLS_METADATA)
-    if expected.is_list and _has_multi_line_cell(layout, schema):
-        layout.require_no_merged_rows(expected)
     numeric: list[str] = []
     if layout.may_have_local_numbers(decimal):
         numeric = find_local_numbers(layout, _iter_blocks(layout, schema), decimal)
 
     def iter_batches() -> Iterator[Any]:
-        tables = (rewrite_local_numbers(table, numeric, decimal) for table in _iter_blocks(layout, schema))
+        blocks = _iter_blocks(layout, schema)
+        checked = _check_list(blocks, layout, expected) if expected.is_list else _check_source(blocks)
+        tables = (rewrite_local_numbers(table, numeric, decimal) for table in checked)
         while (table := read_next_batch(tables)) is not None:
             yield from table.to_batches()
 
     return pa.RecordBatchReader.from_batches(schema, iter_batches())
 
 
-def _has_multi_line_cell(layout: CsvLayout, schema: Any) -> bool:
-    """Check whether any cell has a line break, which is much quicker than to examine the lines of each cell."""
-    text = layout.file.open_text()
-    if not any('"' in block for block in iter(partial(text.read, BLOCK_CHARS), "")):
-        return False
-    if layout.has_units_row or any(map(csv_lists.LINE_BREAK.search, layout.names)):
-        return True
-    for table in _iter_blocks(layout, schema):
-        if any(csv_cells.has_regex_match(column, r"[\r\n]") for column in table.columns):
-            return True
-    return False
+def _check_source(tables: Iterable[Table]) -> Iterator[Table]:
+    """Yield a source's tables, and refuse a last row of totals, which would include the rows that a filter removes."""
+    last_row: list[str | None] = []
+    for table in tables:
+        if table.num_rows:
+            last_row = [column[-1].as_py() for column in table.columns]
+        yield table
+    if not all(last_row) and TOTALS_LABEL.fullmatch(last_row[0] or ""):
+        raise FileFormatError(
+            "The last row of the CSV file contains totals.",
+            "Delete that row. If it should be sent, fill in its empty cells.",
+        )
+
+
+def _check_list(tables: Iterator[Table], layout: CsvLayout, expected: ExpectedColumns) -> Iterator[Table]:
+    """Yield a list's tables. The slow search for merged rows runs only if a cell may have a line break."""
+    needs_search = layout.has_units_row or any(map(csv_lists.LINE_BREAK.search, layout.names))
+    for table in tables:
+        needs_search = needs_search or any(map(_has_line_break, table.columns))
+        yield table
+    if needs_search:
+        layout.require_no_merged_rows(expected)
+
+
+def _has_line_break(column: Any) -> bool:
+    # Searching the characters of all cells at once is many times quicker than searching each cell.
+    texts = [bytes(chunk.buffers()[2] or b"") for chunk in column.chunks]
+    return any(b"\n" in text or b"\r" in text for text in texts)
 
 
 def _iter_blocks(layout: CsvLayout, schema: Any) -> Iterator[Table]:

@@ -54,14 +54,14 @@ def validate_text(open_bytes: Callable[[], BinaryIO], encoding: str) -> str:
     try:
         pieces, used = decode_blocks(_iter_blocks(open_bytes), encoding)
         for piece in pieces:
-            data = piece.encode().replace(b"\r", b"\n")
-            first_break = data.find(b"\n")
-            line_length += len(data) if first_break < 0 else first_break
+            text = piece.replace("\r", "\n")
+            first_break = text.find("\n")
+            line_length += len(text) if first_break < 0 else first_break
             if line_length > csv_cells.ROW_BYTES_MAX:
                 line = _count_lines(open_bytes, encoding, valid_pieces)
                 raise csv_cells.build_long_row_error(f"Line {line}")
             if first_break >= 0:
-                line_length = len(data) - 1 - data.rfind(b"\n")
+                line_length = len(text) - 1 - text.rfind("\n")
             valid_pieces += 1
     except UnicodeError as exc:
         line = _count_lines(open_bytes, encoding, valid_pieces)

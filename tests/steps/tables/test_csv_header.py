@@ -65,6 +65,12 @@ def test_row_of_data_above_the_header_is_not_a_title() -> None:
         read_columns(f"1020,,west\n{TABLE}".replace(",,", ",c@example.org,"), ALLOWLIST)
 
 
+def test_last_row_of_totals_is_refused_unless_it_fills_every_column() -> None:
+    with pytest.raises(UnwritableError, match="totals"):
+        read_columns("id,region,amount\n1,north,5\nTotal,,5\n", ALLOWLIST)
+    assert read_columns("region,amount\nnorth,5\nTotal,5\n", ALLOWLIST)["region"] == ["north", "Total"]
+
+
 def test_allowlisted_names_confirm_a_header_that_has_years() -> None:
     assert read_columns("id,region,2024\n1,north,5\n", ALLOWLIST)["2024"] == ["5"]
 
