@@ -88,9 +88,12 @@ log = structlog.get_logger("comity.node.api")
 
 
 def build_api_document() -> dict[str, Any]:
-    return build_openapi_document(
+    document = build_openapi_document(
         {"title": "Comity node", "version": __version__, "description": CONVENTIONS}, _OPERATIONS
     )
+    # The field has a default in Python, but `POST /v1/steps` takes a request without it for an outdated step's.
+    document["components"]["schemas"]["StepRequest"]["required"].append("unloaded")
+    return document
 
 
 def create_app(context: RequestContext) -> AccessControlMiddleware:

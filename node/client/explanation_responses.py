@@ -162,11 +162,11 @@ class ExportRun(TypedDict):
     """The ID of the version that was committed for upload. Empty if there is none."""
     delivery: ConfirmedDelivery | None
     """The delivery of that version. Null if it is not confirmed."""
-    source_rows: NotRequired[int | None]
+    source_rows: int | None
     """The number of rows in the source's record, or that the export job counted for an approval. Null if unknown."""
-    is_send_refused: NotRequired[bool]
+    is_send_refused: bool
     """Whether the version failed the node's last check before sending."""
-    overtaken_by: NotRequired[str]
+    overtaken_by: str
     """The ID of an older version whose upload may have replaced this one at the destination. Usually empty."""
 
 

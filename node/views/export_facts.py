@@ -34,7 +34,7 @@ def _describe_source_record(export: ExportRun) -> str:
 
 
 def _describe_rows(export: ExportRun) -> list[str]:
-    rows = export.get("source_rows")
+    rows = export["source_rows"]
     if rows is None:
         return []
     origin = "its record" if export["source_assets"] else "the export job, when it requested this export"
@@ -43,7 +43,7 @@ def _describe_rows(export: ExportRun) -> list[str]:
 
 def _describe_delivery(export: ExportRun) -> str:
     delivery = export["delivery"]
-    if delivery is None and export.get("is_send_refused"):
+    if delivery is None and export["is_send_refused"]:
         return "not delivered. This version failed the node's last check before sending."
     if delivery is None:
         return (
@@ -54,7 +54,7 @@ def _describe_delivery(export: ExportRun) -> str:
         f"the export job reported the upload at {format_utc_timestamp(delivery['at'])}:"
         f" {delivery['size']:,} bytes, SHA-256 {delivery['sha256']}"
     )
-    if older := export.get("overtaken_by"):
+    if older := export["overtaken_by"]:
         return f"{report}. A late upload of the older version {older[:12]} may have replaced that file."
     return report
 
@@ -63,6 +63,6 @@ def _describe_approval(export: ExportRun) -> str:
     scope = "One export, from this source to this destination, as the export job names them."
     if export["source_assets"]:
         return scope
-    if (rows := export.get("source_rows")) is not None:
+    if (rows := export["source_rows"]) is not None:
         return f"{scope} It covers at most {compute_row_limit(rows):,} rows, whose values can change before it runs."
     return f"{scope} It doesn't pin the source's rows, which can change before the export runs."
