@@ -119,9 +119,6 @@ class ExtractTableSpec(msgspec.Struct, frozen=True):
         met: the obligations that all of the partitions already satisfy, because they were applied when the partitions
             were written.
         columns: the columns listed in the partitions' materialization records.
-        met_groups: the already satisfied obligations that set a minimum group size over several columns. These are kept
-            out of `met` because the query subprocess of an older Comity release would skip them if they were listed
-            there.
         upstream_classes: the classes that a column could inherit by name from the table or its ancestors. Each is
             paired with the hex keys (short hashes) of those names.
         database_versions: the facts with which each partition is looked up in a database.
@@ -133,7 +130,6 @@ class ExtractTableSpec(msgspec.Struct, frozen=True):
     partitions: list[str]
     met: list[CodedReason]
     columns: list[str] = []
-    met_groups: list[CodedReason] = []
     upstream_classes: list[tuple[str, str]] = []
     database_versions: dict[str, DatabaseVersion] = {}
 

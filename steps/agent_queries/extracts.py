@@ -163,7 +163,7 @@ def _write_table(
         withheld_at_first = withheld_at_first if files else len(withheld)
         files.append(str(extract.folder / f"{len(extract.files)}-{len(files)}.parquet"))
         narrowed = _omit_nested_columns(permitted, withheld)
-        permitted_rows = apply_permit_to_table(value, narrowed, [*table.met, *table.met_groups])
+        permitted_rows = apply_permit_to_table(value, narrowed, table.met)
         with Path(files[-1]).open("xb") as file:
             write_large_parquet(types.convert_for_parquet(permitted_rows), file, BATCH_ROWS)
     if len(withheld) == withheld_at_first:
