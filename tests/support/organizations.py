@@ -12,7 +12,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from comity.libraries.data_subjects.subject_index import SubjectSet
 from comity.node.client import (
     InputSpec,
     MaterializationRequest,
@@ -23,7 +22,6 @@ from comity.node.client import (
     StepRequest,
     StepResponse,
 )
-from comity.node.client.subject_client import upload_subject_index
 from comity.protocol.serialization.identifiers import sha256
 from comity_process import PIPE, ComityProcess
 from command_line import run_comity
@@ -122,17 +120,14 @@ class OrganizationProcess:
         )
         return NodeClient.from_directory(self.home).submit_step(request)
 
-    def materialize_output(self, response: StepResponse, subjects: SubjectSet | None = None) -> None:
+    def materialize_output(self, response: StepResponse) -> None:
         (output,) = response.outputs
         client = NodeClient.from_directory(self.home)
         started = client.start_output(StartRequest(response.intent, output.asset))
         content = output.asset.encode()
-        index = upload_subject_index(client, started.start, "", subjects) if subjects is not None else ""
         content_fields = sha256(content).hex(), len(content), "text/csv"
         client.record_materialization(
-            MaterializationRequest(
-                response.intent, started.start, output.asset, *content_fields, subjects=index
-            )
+            MaterializationRequest(response.intent, started.start, output.asset, *content_fields)
         )
 
 
@@ -140,12 +135,13 @@ class OrganizationProcess:
 def run_organizations(
     *,
     gossip: bool = True,
-    kind: type[OrganizationProcess] = OrganizationProcess,
     names: Sequence[str] = FOUR_MEMBERS,
 ) -> Generator[dict[str, OrganizationProcess]]:
     """Create a coalition of the organizations in `names` with the CLI, and run their nodes until the context exits."""
     with create_short_temp_dir() as directory, contextlib.ExitStack() as stack:
-        members = {member: kind(member, directory / member.partition(".")[0]) for member in names}
+        members = {
+            member: OrganizationProcess(member, directory / member.partition(".")[0]) for member in names
+        }
         for organization, port in zip(members.values(), find_free_ports(len(names)), strict=True):
             run_comity(
                 "node",
