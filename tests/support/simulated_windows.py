@@ -10,7 +10,7 @@ import sys
 
 BASE_PACKAGES = (
     "comity cedarpy cryptography cffi _cffi_backend _openssl msgpack msgspec nacl rich markdown_it mdurl"
-    " pygments"
+    " pygments tomlkit webencodings"
 )
 TYPER_PACKAGES = "typer click shellingham annotated_doc typing_extensions pydantic pydantic_core"
 TYPER_PACKAGES += " annotated_types typing_inspection"
