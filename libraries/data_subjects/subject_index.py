@@ -53,10 +53,16 @@ _NUMBER: Final = re.compile(
 _SPREADSHEET_TEXT: Final = re.compile(r"""^(?:'(.*?)'?|="(.*)")$""")
 """Matches the notations that make a spreadsheet treat a value as text: `'4711` and `="4711"`."""
 _UUID: Final = re.compile(r"(?:urn:)?(?:uuid:)?[{(]?([0-9a-f]{8}(?:-?[0-9a-f]{4}){4}[0-9a-f]{8})[})]?")
+_DECORATED_ADDRESS: Final = re.compile(
+    r"""(?:[^<>@]*<|["(])?(?:mailto:)?([^\s<>@"(]+@[\w.-]*\w)[>")]?[;,.]?"""
+)
+"""Matches an email address as mail programs and prose surround it, such as `ann <ann@example.org>;`."""
 _NOTE: Final = re.compile(r"[^\s;#|,0-9@]*[0-9@][^\s;#|,]*[\s;#|,]+[-(\s]{0,3}[^\W0-9]")
 """Matches the start of a string that has an ID with a digit or `@`, then a separator, and then a word."""
-_PUNCTUATED_NUMBER: Final = re.compile(r"[#;|,][\s0-9]+$|[0-9]+[\s;|,/]+([0-9]|$)")
-"""Matches the start of a string that has several numbers, or one with a stray separator."""
+_PUNCTUATED_NUMBER: Final = re.compile(
+    r"[#;|,][\s0-9]+$|[0-9]+[\s;|,/]+([0-9]|$)|[=*?!(\[]*[0-9]+[*?!:)\]]+$|[=*?!]+[0-9]+$"
+)
+"""Matches the start of a string that has several numbers, or one with a stray separator or mark."""
 _UUID_DIGITS: Final = 32
 NORMALIZED_ENTRY_SUFFIX: Final = bytes(HASH_BYTES - LIST_HASH_BYTES)
 """The suffix that marks an index entry as the hash of a subject's normalized spelling instead of its canonical text."""
@@ -88,7 +94,7 @@ class IndexHeader(msgspec.Struct, frozen=True, omit_defaults=True):
     numbers: bool = False
     """Whether an ID or a normalized spelling has only digits."""
     notes: bool = False
-    """Whether some of the IDs, but at most half, seem to be followed by a note or another ID, as in `1021;by phone`."""
+    """Whether some of the IDs seem to be followed by a note or another ID, as in `1021;by phone`."""
 
 
 def canonicalize_subject(value: object) -> str | None:
@@ -144,6 +150,10 @@ def normalize_spelling(text: str) -> str:
         text = "".join(str(unicodedata.decimal(char, char)) for char in visible_chars)
         text = unicodedata.normalize("NFKC", text).replace("i\u0307", "i").replace("\u2212", "-")
     text = _strip_text_notation(" ".join(text.lower().split()))
+    if "@" in text:
+        is_bare = text[-1].isalnum() and not text.startswith("mailto:")
+        address = None if is_bare else _DECORATED_ADDRESS.fullmatch(text)
+        return address[1] if address else text
     if grouped := _GROUPED_DIGITS.fullmatch(text):
         text = text[: grouped.start(3) if grouped[3] else None].replace(grouped[1], "")
     if not text.isalnum() and _NUMBER.fullmatch(text):
@@ -185,10 +195,13 @@ def build_subject_index(subjects: SubjectSet, salt: str, key: bytes, nonce: str 
 
 
 def _has_notes(texts: Collection[str]) -> bool:
-    # If most IDs have this shape, it is their format.
     others = (normalize_spelling(text) for text in texts if not text.isalnum())
-    noted = sum(1 for text in others if _NOTE.match(text) or _PUNCTUATED_NUMBER.match(text))
-    return 0 < 2 * noted <= len(texts)
+    noted = [text for text in others if _NOTE.match(text) or _PUNCTUATED_NUMBER.match(text)]
+    if not noted:
+        return False
+    # A shape that most IDs have is their format, unless the IDs are email addresses or numbers.
+    is_minority = 2 * len(noted) <= len(texts)
+    return is_minority or any("@" in text for text in noted) or any(map(str.isdigit, texts))
 
 
 def _list_padded_widths(texts: Iterable[str]) -> tuple[int, ...]:

@@ -75,6 +75,22 @@ def find_allowed_columns(
     return {name: known for name, known in zip(names, recorded, strict=True) if known in allowed}
 
 
+def require_unambiguous_names(names: Sequence[str], permitted: PermittedOutput) -> None:
+    """Raise `UnwritableError` if one name in an allowlist matches two columns, which differ only in case."""
+    if not permitted.has_allowlist:
+        return
+    spellings: dict[str, str] = {}
+    for name in permitted.filter_allowed_columns(names):
+        other = spellings.setdefault(fold_case(name), name)
+        if other != name and not {name, other}.issubset(permitted.columns):
+            raise build_unwritable_error(
+                "column_not_permitted",
+                f"The columns {other!r} and {name!r} differ only in case, so Comity can't tell which one the"
+                " policy allows. Rename or remove the one that shouldn't be exported.",
+                column=name,
+            )
+
+
 def resolve_count_obligations(names: Sequence[str], permitted: PermittedOutput) -> list[CountObligation]:
     """Return a permit's minimum group size and count obligations, with column names spelled as in the table.
 

@@ -18,7 +18,11 @@ from comity.node.client.flag_names import is_contact_flag_name
 from comity.protocol.decision_inputs.column_classes import drop_withheld_columns, filter_listed_columns
 from comity.protocol.decision_inputs.value_obligations import COARSER, ROW_FILTERS, expand_class_to_columns
 from comity.protocol.serialization.name_escaping import AssetName, unescape_asset_names
-from comity.steps.enforcement.column_names import find_replaced_columns, resolve_column_obligations
+from comity.steps.enforcement.column_names import (
+    find_replaced_columns,
+    require_unambiguous_names,
+    resolve_column_obligations,
+)
 from comity.steps.tables.formats import UnwritableError, as_sentence, build_unwritable_error
 
 if TYPE_CHECKING:
@@ -121,9 +125,11 @@ def require_allowlist(permitted: PermittedOutput, names: Sequence[str] = ()) -> 
 def validate_export_columns(names: Sequence[str], permitted: PermittedOutput) -> None:
     """Raise `UnwritableError` if an export has no allowlist, or if the table has an allowlisted personal column.
 
-    It is also raised if an asset without its own entry would lose a column that an input's allowlist has.
+    It is also raised if an allowlisted name is ambiguous, or if an asset without its own entry would lose a column that
+    an input's allowlist has.
     """
     require_allowlist(permitted, names)
+    require_unambiguous_names(names, permitted)
     if permitted.allowed_upstream:
         from comity.steps.enforcement.allowance_advice import require_upstream_columns_kept
 

@@ -64,15 +64,18 @@ def flag_listed_with_other_zeros(
 
 
 def flag_listed_without_prefix(ids: Any, is_listed: Callable[[list[bytes]], Any]) -> Any:
-    """Return a NumPy mask of the strings in `ids`, such as `M-1004`, whose number is listed without their prefix.
+    """Return a NumPy mask of the strings in `ids`, such as `M-1004` or `1004-A`, whose bare number is listed.
 
-    If some of the IDs are plain numbers, a prefix is taken to mark a different kind of ID, and nothing is flagged.
+    If some of the IDs are plain numbers, a prefix or suffix is taken to mark a different kind of ID, and nothing
+    is flagged.
     """
     found = np.zeros(len(ids), bool)
     if pc.any(pc.ascii_is_decimal(ids)).as_py():
         return found
-    positions = pc.indices_nonzero(pc.match_substring_regex(ids, "^[^0-9]+[0-9]+$")).to_numpy()
-    numbers = pc.replace_substring_regex(ids.take(positions), "^[^0-9]+", "")
+    positions = pc.indices_nonzero(
+        pc.match_substring_regex(ids, "^([^0-9]+[0-9]+|[0-9]+[-_ /][^0-9]+)$")
+    ).to_numpy()
+    numbers = pc.replace_substring_regex(ids.take(positions), "[^0-9]+", "")
     for variants in (numbers, pc.ascii_ltrim(numbers, "0")):
         found[positions] |= is_listed(variants.cast("large_binary").to_numpy(zero_copy_only=False).tolist())
     return found
@@ -92,8 +95,8 @@ def require_more_than_numbers(ids: Any, obligation: ColumnObligation) -> None:
 def build_prefix_error(obligation: ColumnObligation) -> UnwritableError:
     return build_invalid_column_error(
         obligation,
-        f"its IDs have a prefix, but the list {obligation.value} has some of them as plain numbers, so those people"
-        " would not be removed. Use the same format in the list and in the table.",
+        f"its IDs have a prefix or suffix, but the list {obligation.value} has some of them as plain numbers, so those"
+        " people would not be removed. Use the same format in the list and in the table.",
     )
 
 

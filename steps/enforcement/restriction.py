@@ -23,6 +23,7 @@ from comity.steps.enforcement import original_types
 from comity.steps.enforcement.column_names import (
     find_replaced_columns,
     require_count_columns,
+    require_unambiguous_names,
     resolve_column_obligations,
     resolve_count_obligations,
 )
@@ -215,6 +216,7 @@ def _restrict_preserving_type(value: object, permitted: PermittedOutput) -> Rest
     forbidden_columns = sorted(
         set(names).difference(permitted.filter_allowed_columns(names)), key=names.index
     )
+    require_unambiguous_names(names, permitted)
     is_scanned = needs_pii_scan(permitted) and original_types.can_restrict_type(type(value), permitted)
     if not (forbidden_columns or is_withholding_data(permitted) or is_scanned):
         return RestrictedTable(None, (), (), value)

@@ -798,13 +798,42 @@ def test_rename_and_join_are_refused_in_other_settings(shop, setting):
 
 
 @pytest.mark.parametrize(
-    "entry", ["2;web", "2 # by phone", "2, called", "2 (letter)", "2;3", "2 3", "2/3", "2;", "#2"]
+    "entry",
+    ["2;web", "2 # by phone", "2, called", "2 (letter)", "2;3", "2 3", "2/3", "2;", "#2", "2*", "=2", "(2)"],
 )
 def test_list_with_a_note_after_an_id_stops_its_exports(shop, entry):
     shop.start(listed=("1", entry))
     assert list_codes(shop.write, "feed") == STALE
     shop.write_list("1", "2", "A#12", "1,021", "Mary Jo")
     assert shop.write("feed") == [3, 4]
+
+
+@pytest.mark.parametrize("listed", [("1", "2 by phone", "3 by letter"), ("a@example.org (phone)",)])
+def test_list_in_which_most_ids_have_a_note_stops_its_exports(shop, listed):
+    shop.start(listed=listed)
+    assert list_codes(shop.write, "feed") == STALE
+
+
+@pytest.mark.quick
+def test_email_addresses_match_however_they_were_pasted(shop):
+    pasted = ["{};", "Ann Lee <{}>", '"Lee, Ann" <{}>,', "<{}>", "mailto:{}", "{}.", '"{}"']
+    addresses = [f"user{number}@example.org" for number in range(len(pasted) + 1)]
+    shop.start(listed=[*map(str.format, pasted, addresses)], feed=f"internal\n{OPT_OUTS}")
+    with open_step(shop.node, outputs=["feed"]) as step:
+        step.write("feed", pd.DataFrame({"id": addresses}))
+    assert list(pd.read_parquet(shop.folder / "feed.parquet")["id"]) == addresses[-1:]
+
+
+@pytest.mark.quick
+def test_new_column_that_differs_from_an_allowed_one_only_in_case_is_refused(shop):
+    def export(**columns):
+        with open_step(shop.node, outputs=["feed"]) as step:
+            step.write("feed", pd.DataFrame({"id": [2], **columns}))
+
+    shop.start()
+    assert list_codes(lambda: export(plan="a", Plan="Ann Lee")) == ["column_not_permitted"]
+    export(Plan="a")
+    assert list(pd.read_parquet(shop.folder / "feed.parquet")) == ["id", "Plan"]
 
 
 def test_table_whose_ids_gained_a_prefix_is_refused(shop):

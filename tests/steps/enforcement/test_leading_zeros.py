@@ -154,7 +154,7 @@ def test_agent_result_loses_the_rows_instead(code, kept):
     assert list_kept_ids(["020", "20", "30"], mark_as_agent_result(build_permit(["020"], code))) == kept
 
 
-@pytest.mark.parametrize("ids", [["M-1004", "M-1005"], ["c001004", None]])
+@pytest.mark.parametrize("ids", [["M-1004", "M-1005"], ["c001004", None], ["1004-A", "1005-A"]])
 def test_id_listed_without_its_prefix_is_refused(ids):
     permitted = build_permit(["1004"])
     with pytest.raises(UnwritableError) as caught:
