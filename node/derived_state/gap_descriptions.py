@@ -7,6 +7,7 @@ from typing import Final, Literal, TypeAlias
 from comity.node.client.stored_data_schemas import GapKind, RecordGap
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import format_local_asset_name
+from comity.node.derived_state.audit_mode_outcomes import decode_audit_mode_outcome
 from comity.node.derived_state.versions import Version, is_adopted, is_sent_by_export
 from comity.node.messages.escaping import quote_for_shell
 
@@ -55,6 +56,9 @@ def describe_gap(core: CoalitionCore, version: Version, kind: GapReason) -> Reco
             "lost_write", asset, message, f"Materialize {label} again, and then any views of it."
         )
     if kind == "audit_mode":
+        # An asset that a step derived from other assets isn't external, and adopting it may be refused.
+        if any(decode_audit_mode_outcome(row).read for row in core.store.list_observations(asset)):
+            rebuild = f"Materialize {label} again."
         message = f"{label} {_OVERWRITE_PHRASES[kind]}."
         advice = (
             f"{rebuild} Include any upstream assets that were in audit mode. In Dagster, you can do so"
