@@ -12,7 +12,7 @@ Spec: docs/spec/policy.md section 8.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain
 from typing import Final
@@ -32,6 +32,7 @@ from comity.attestation.evaluation.reviews import is_person
 from comity.attestation.policy.releases import (
     EVERYBODY,
     get_release_terms,
+    get_release_terms_for_classes,
     is_listed_issuer,
     requires_per_version_approval,
 )
@@ -46,6 +47,7 @@ from comity.attestation.state_machines.record_set import RecordSet
 from comity.attestation.state_machines.supporting_records import get_credential_chain
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, Observation, Transition
 from comity.protocol.bodies.governance import Policy, Release, Suspension, Taxonomy
+from comity.protocol.decision_inputs.masked_columns import OLDER_ROWS_SUFFIX
 from comity.protocol.pooling.records import AGGREGATES_RELEASED
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import is_pattern_within, sha256
@@ -62,6 +64,9 @@ COPY_DECLINED: Final = "copy_declined"
 """
 MEMBER: Final = "member"
 """The parameter that specifies the recipient, or `EVERYBODY`."""
+ACCEPTED_PREFIX: Final = "accepted_"
+"""The prefix of the numbered parameters in which an owner's consent lists the data classes whose terms it gives up."""
+ACCEPTED_CLASSES_MAX: Final = 15
 DELIVERY_PARAMETER: Final = "way"
 THROUGH_NODE: Final = "node"
 """The parameter and value by which a copy record states that the member downloads the version from the writer's node.
@@ -107,10 +112,16 @@ def compute_release_subject(asset: str) -> bytes:
 
 
 def sign_asset_release_approval(
-    identity: SigningIdentity, asset: str, member: str, not_after: int, at: int
+    identity: SigningIdentity, asset: str, member: str, not_after: int, at: int, accepted: Sequence[str] = ()
 ) -> SignedRecord:
-    """Sign an approval for `member` (or `EVERYBODY`) to get copies of `asset` until `not_after`."""
-    body = Observation(salt=NO_SALT, claim=RELEASED_TO, not_after=not_after, parameters={MEMBER: member})
+    """Sign an approval for `member` (or `EVERYBODY`) to get copies of `asset` until `not_after`.
+
+    Args:
+        accepted: for an owner's consent, the data classes from `find_stricter_sources` that it knowingly covers.
+    """
+    numbered = enumerate(accepted[:ACCEPTED_CLASSES_MAX], 1)
+    classes = {f"{ACCEPTED_PREFIX}{number}": name for number, name in numbered}
+    body = Observation(NO_SALT, RELEASED_TO, not_after=not_after, parameters={MEMBER: member, **classes})
     return identity.create_record(
         "observation", body, at, subject=(compute_release_subject(asset),), outcome="approved"
     )
@@ -401,9 +412,7 @@ def find_release_needs(
     offer_approvals = list_required_approvals(record_set, find_originating_offer(record_set, version))
     if state is None or not (offer_approvals or any(policy.releases for policy in policies)):
         return ReleaseNeeds()
-    # The release must also cover the data classes that the asset has today.
-    current_classes = (rule.data_class for rule in governance.list_asset_rules(version.body.asset))
-    classes = tuple(sorted({*state.data_classes, *current_classes}))
+    classes = _list_data_classes(governance, version)
     terms = get_release_terms(policies, msgspec.structs.replace(state, data_classes=classes), member)
     needed = tuple(sorted({*terms.approvals, *offer_approvals}))
     each_version = tuple(sorted({*terms.each_version, *offer_approvals}))
@@ -422,6 +431,13 @@ def find_release_needs(
         needed=needed,
         each_version=each_version,
     )
+
+
+def _list_data_classes(governance: Governance, version: VersionRecord) -> tuple[str, ...]:
+    """Return the data classes that a release must cover: the version's own, and those that its asset has today."""
+    state = version.header.governance
+    current_classes = (rule.data_class for rule in governance.list_asset_rules(version.body.asset))
+    return tuple(sorted({*(state.data_classes if state is not None else ()), *current_classes}))
 
 
 def _list_approving_members(version: VersionRecord, recipient: str) -> set[str]:
@@ -473,7 +489,8 @@ def _find_unfilled_roles(
 def find_consenting_owners(record_set: RecordSet, version: VersionRecord, member: str, t: int) -> set[str]:
     """Return the organizations that consent, at time `t`, to `member` getting a copy of a version.
 
-    An organization consents by approving copies of the asset, or by waiving its right to consent.
+    An organization consents by approving copies of the asset, or by waiving its right to consent. An approval must list
+    each data class from `find_stricter_sources`, because the writer can change what the asset is derived from.
     """
     asset = version.body.asset
     state = version.header.governance
@@ -484,9 +501,72 @@ def find_consenting_owners(record_set: RecordSet, version: VersionRecord, member
         )
         if _is_release_to_member(record, member)
         and record.header.key in record_set.epoch.get_organization_key_ids(record.member)
+        and _accepts_stricter_sources(record_set, record, version, member)
     }
-    transitions = _iter_valid_transitions(record_set, asset, state.purpose if state is not None else "", t)
-    return approving | {record.member for record in transitions if record.body.type == "release"}
+    return approving | find_waiving_owners(record_set, asset, state.purpose if state is not None else "", t)
+
+
+def find_waiving_owners(record_set: RecordSet, asset: str, purpose: str, t: int) -> set[str]:
+    """Return the organizations that waive their right to consent for an asset and purpose at time `t`."""
+    transitions = _iter_valid_transitions(record_set, asset, purpose, t)
+    return {record.member for record in transitions if record.body.type == "release"}
+
+
+def _accepts_stricter_sources(
+    record_set: RecordSet, consent: VerifiedRecord[Observation], version: VersionRecord, member: str
+) -> bool:
+    parameters = consent.body.parameters
+    accepted = [value for name, value in parameters.items() if name.startswith(ACCEPTED_PREFIX)]
+    sources = find_stricter_sources(record_set, version, consent.member, member)
+    return all(data_class in accepted for _, data_class in sources)
+
+
+def find_stricter_sources(
+    record_set: RecordSet, version: VersionRecord, owner: str, member: str
+) -> set[tuple[str, str]]:
+    """Return the asset and data class of each source of `owner` that `member` can't get on the version's own terms.
+
+    A derived table has the class of its own policy entry, whose release may list more recipients or fewer approvals.
+    """
+    governance = record_set.get_governance()
+    policies = [bundle.policy for bundle in governance.policies] if governance is not None else []
+    if governance is None or not any(policy.releases for policy in policies):
+        return set()
+    terms = get_release_terms_for_classes(policies, _list_data_classes(governance, version), member)
+    if terms.withheld or member in (owner, version.member) or owner == version.member:
+        return set()
+
+    def is_stricter(data_class: str) -> bool:
+        own = get_release_terms_for_classes(policies, [data_class], member)
+        return bool(
+            own.withheld
+            or set(own.approvals).difference(terms.approvals)
+            or set(own.each_version).difference(terms.each_version)
+        )
+
+    return {
+        (source.body.asset, data_class)
+        for source in _iter_owner_sources(record_set, version, owner)
+        for data_class in _list_data_classes(governance, source) or ("",)
+        if is_stricter(data_class)
+    }
+
+
+def _iter_owner_sources(record_set: RecordSet, version: VersionRecord, owner: str) -> Iterator[VersionRecord]:
+    """Yield the nearest version that `owner` wrote on each path upstream of a version, unless it waived that path."""
+    pending = [version]
+    visited = set[bytes]()
+    while pending:
+        current = pending.pop()
+        body, state = current.body, current.header.governance
+        if current.member == owner:
+            yield current
+        elif state is not None and owner in state.owners:
+            ids = set(body.inputs)
+            if body.previous is not None and body.content.media_type.endswith(OLDER_ROWS_SUFFIX):
+                ids.add(body.previous)
+            pending += record_set.get_all(sorted(ids - visited), MaterializationRecord)
+            visited |= ids
 
 
 def iter_valid_release_approvals(

@@ -3,7 +3,7 @@
 Sending can't be undone, so the node answers from its state at that moment. It refuses if the rules have become
 stricter, if an export has failed or still needs an inspection, if a list that the rows rely on can't be trusted, or if
 a list has excluded someone new since the rows were filtered. The last condition doesn't apply while a withdrawal
-period is running.
+period is running. It also refuses an export whose rows a partner still owns.
 
 Spec: docs/spec/execution.md section 12.3.
 """
@@ -14,6 +14,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import product
 
 from comity.node.access_checks.authorization import iter_unmet_conditions
+from comity.node.access_checks.export_consent import require_step_waived, require_version_waived
 from comity.node.access_checks.list_changes import ListChanges
 from comity.node.access_checks.list_trust import STALE_LIST, require_lists_imported, require_trusted_lists
 from comity.node.access_checks.request import (
@@ -73,6 +74,7 @@ def require_sendable(
         names = [each.body.asset for each in imported]
         require_lists_imported(core, {each.asset for each in applied if each.generation}, names, obligations)
     _require_access(core, [(core, version)])
+    require_version_waived(core, version, is_upload=is_sent_by_export(core, version.body))
 
     # Filtering again doesn't help if the rows were already outdated in the inputs.
     changes = ListChanges(core, home, version.header.realm)
@@ -151,6 +153,7 @@ def check_step_lists(
     for table in step.list_former_exports():
         raise _build_former_export_error(core, table)
     _require_access(core, [pair for pair in step.list_sent_inputs() if is_export(core, pair[1].body.asset)])
+    require_step_waived(step)
     if not step.has_masks_or_filters:
         return {}
 

@@ -32,6 +32,7 @@ from comity.node.api.context import (
 )
 from comity.node.api.metrics_routes import METRICS_PATH
 from comity.node.api.operations import BodyContent, FromRequest
+from comity.node.client.consent_client import ConsentLoss
 from comity.node.client.expiry_schemas import ExpiringItem
 from comity.node.client.explanation_responses import DecisionTraces, WhyResponse
 from comity.node.client.export_responses import ExportsResponse
@@ -88,6 +89,7 @@ from comity.node.views import node_state as views
 from comity.node.views import owner_statements as owner_words
 from comity.node.views import uses as asset_uses
 from comity.node.views.audit_mode_report import build_audit_mode_report as observation_report
+from comity.node.views.consent_losses import list_asset_consent_losses
 from comity.node.views.departures import assess_member_departure
 from comity.node.views.health import build_status_with_health
 from comity.node.views.member_problems import explain_why_undecidable
@@ -330,6 +332,12 @@ async def list_transitions(at: CoalitionContextParam, chosen: SelectionParameter
 async def list_releases(at: CoalitionContextParam, chosen: SelectionParameter) -> Response:
     """List approvals of copies for partners, and the copies that are awaiting approval."""
     return await _build_page_response(at, api_listings.list_releases, chosen)
+
+
+@routes.get("/consent-losses/{name:path}", list[ConsentLoss])
+async def list_consent_losses(at: CoalitionContextParam, name: str, to: str = "*") -> Response:
+    """List your tables that are released to a member on stricter terms than a partner's asset derived from them."""
+    return await at.call_and_respond(list_asset_consent_losses, at.core, name, to)
 
 
 @routes.get("/ids/{beginning}", list[RecordMatch])

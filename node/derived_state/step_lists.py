@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache, cached_property
 
@@ -83,6 +83,7 @@ class StepLists:
         may_send: bool,
         defined_assets: Mapping[str, bool] | None = None,
     ) -> None:
+        self.permits = permits
         self._core = core
         self._defined = defined_assets or {}
         self._tracer = ListTracer(core, {asset for asset, is_defined in self._defined.items() if is_defined})
@@ -160,6 +161,30 @@ class StepLists:
             elif self._may_send:
                 uploaded += filter(self._has_exported_rows, inputs)
         return uploaded
+
+    def list_uploads_of_partner_data(self) -> list[str]:
+        """Return the IDs of the uploads that send a partner's data other than through this organization's exports."""
+
+        def is_partner_data(version: Version) -> bool:
+            state = version.header.governance
+            has_partner = state is not None and state.owners != (self._core.identity.member,)
+            return has_partner and not is_export(self._core, version.body.asset)
+
+        return [
+            table
+            for table, output in self._outputs.items()
+            if output.sends_inputs
+            and output.runs_own_code
+            and any(is_partner_data(version) for _, version in self._list_table_inputs(output))
+        ]
+
+    def iter_possible_uploads(self) -> Iterator[tuple[CoalitionCore, Version, bool]]:
+        """Yield each input that the step's code may send, and whether the step is declared to send it."""
+        for output in self._outputs.values():
+            may_send = output.sends_inputs or output.sends_rows or self._may_send
+            if output.runs_own_code and may_send:
+                for coalition, version in self._list_table_inputs(output):
+                    yield coalition, version, output.sends_inputs
 
     def list_former_exports(self) -> list[str]:
         """Return the IDs of the uploaded inputs that were written as closed exports, but are no longer exports."""

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from typing import Final
 
 from comity.attestation.state_machines.releases import ReleaseNeeds
+from comity.node.client.consent_client import ConsentLoss
 from comity.node.client.governance_schemas import ALL_MEMBERS
 from comity.node.client.reason_schemas import CodedReason
 from comity.node.messages.escaping import quote_for_shell
@@ -13,7 +15,7 @@ from comity.node.messages.pooled import PENDING_RESPONSE_HINT, suggest_rerunning
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.pooling.records import is_pooled_query_pattern, is_site_response_asset
 from comity.protocol.serialization.identifiers import get_member_id
-from comity.protocol.serialization.name_escaping import add_indefinite_article
+from comity.protocol.serialization.name_escaping import add_indefinite_article, unescape_asset_names
 
 _PENDING_COPY_HINT: Final = (
     "this version is not shared with the partner through your node. If you publish it to a bucket or directory, the"
@@ -114,12 +116,28 @@ def format_consent_command(asset: str, member: str, coalition: str) -> str:
     )
 
 
-def explain_pending_forward(asset: str, writer: str, member: str, owner: str, command: str) -> CodedReason:
+def describe_consent_losses(asset: str, losses: Sequence[ConsentLoss]) -> list[str]:
+    """Return a sentence for each of an owner's tables that loses a protection if it consents to copies of `asset`."""
+    recipients = defaultdict[tuple[str, str], list[str]](list)
+    for loss in losses:
+        recipient = "every member" if loss.recipient == ALL_MEMBERS else loss.recipient
+        recipients[loss.source, loss.data_class or "unclassified"].append(recipient)
+    return [
+        f"{unescape_asset_names(source)} ({data_class}) will lose a protection: {unescape_asset_names(asset)} is"
+        f" derived from it, and the policy doesn't release {data_class} data to {' or '.join(names)} on the same terms."
+        for (source, data_class), names in recipients.items()
+    ]
+
+
+def explain_pending_forward(
+    asset: str, writer: str, member: str, owner: str, command: str, losses: Sequence[ConsentLoss]
+) -> CodedReason:
     """Explain to an owner that a partner has shared derived data with a member that needs the owner's consent."""
-    text = (
+    request = (
         f"{writer} has shared {asset}, which is derived from your data, but {member} cannot receive it without your"
-        f" consent. To consent, run `{command}`"
+        " consent."
     )
+    text = " ".join([request, *describe_consent_losses(asset, losses), f"To consent, run `{command}`"])
     return CodedReason("copy_not_agreed", {"asset": asset, "member": member, "owner": owner}, message=text)
 
 

@@ -54,6 +54,7 @@ from comity.node.messages.copy_causes import explain_pending_forward, format_con
 from comity.node.messages.reason_text import UNAPPROVED_CODE_REMEDY, format_remedy
 from comity.node.messages.trust_commands import format_trust_command
 from comity.node.views.approval_scope import build_scope_facts
+from comity.node.views.consent_losses import list_version_consent_losses
 from comity.node.views.intents_and_decisions import build_intent_summary
 from comity.node.views.paging import LISTED_MAX
 from comity.node.views.releases import (
@@ -247,7 +248,10 @@ def _iter_pending_forward_rows(core: CoalitionCore) -> Iterator[WaitingSummary]:
         row["assets"] += [output for output in summary["assets"] if output["asset"] == asset]
         for receiver in receivers:
             command = format_consent_command(asset, receiver, core.name)
-            cause = explain_pending_forward(asset, version.member, receiver, core.identity.member, command)
+            losses = list_version_consent_losses(core, [version], receiver)
+            cause = explain_pending_forward(
+                asset, version.member, receiver, core.identity.member, command, losses
+            )
             row["needs"].append({**reason_to_json(cause), "deed": command})
     yield from rows.values()
 

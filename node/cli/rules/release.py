@@ -19,7 +19,7 @@ from comity.node.cli.rules.release_versions import (
     select_versions,
 )
 from comity.node.cli.terminal.commands import create_command_group, register_command
-from comity.node.cli.terminal.errors import NEGATIVE
+from comity.node.cli.terminal.errors import NEGATIVE, require_confirmation
 from comity.node.cli.terminal.formatting import format_time_to_minute, shorten_id
 from comity.node.cli.terminal.listing import fetch_page, show_page_as_table
 from comity.node.cli.terminal.options import (
@@ -140,6 +140,14 @@ def approve(
     version: VersionOption = "",
     partition: PartitionOption = None,
     yes: YesOption = False,
+    accept_loss: Annotated[
+        bool,
+        declare_flag(
+            "--accept-loss",
+            "Consent without a prompt, even if a partner's asset is derived from tables of yours that the policy"
+            " releases on stricter terms.",
+        ),
+    ] = False,
 ) -> None:
     """Allow a member to receive copies of an asset's existing and future versions.
 
@@ -150,7 +158,8 @@ def approve(
 
     To approve on behalf of an organization that owns part of the data, omit --key, so that the command signs
     with the organization key. An approval lasts until it expires or is withdrawn. Copies that partners have
-    already received are not removed at that point.
+    already received are not removed at that point. If a partner's asset is derived from tables of yours that
+    the recipient couldn't get on the same terms, the command lists them and prompts for confirmation.
 
     If the policy sets `each_version` for the release, a person in the organization that wrote the asset must
     approve each version separately. By default, the command selects each partition's latest version that is
@@ -170,8 +179,9 @@ def approve(
     is_version_selected = bool(version) or partition is not None
     # An organization acts as an owner, so its approval covers all versions.
     if not is_version_selected and (key is None or not _needs_per_version_approval(signing, asset_id, to)):
+        days = days or ASSET_APPROVAL_DAYS
         _approve_all_versions(
-            at, signing, identity, credential, asset_id, to, days or ASSET_APPROVAL_DAYS, out
+            at, signing, identity, credential, asset_id, to, days, out, accept_loss=accept_loss
         )
         return
     rows = select_versions(_list_version_releases(signing, asset_id), version, to, partition, ("waiting",))
@@ -210,6 +220,8 @@ def _approve_all_versions(
     to: str,
     days: int,
     out: Path | None,
+    *,
+    accept_loss: bool,
 ) -> None:
     from comity.attestation.state_machines.releases import sign_asset_release_approval
     from comity.node.coalition.epoch_view import get_epoch_policies
@@ -230,7 +242,9 @@ def _approve_all_versions(
         )
     if to == identity.member != get_member_id(asset_id):
         _require_listed_approver(signing, credential, asset_id, to)
-    signed = sign_asset_release_approval(identity, asset_id, to, now() + days * DAY_S, now())
+    is_consent = not credential and get_member_id(asset_id) != identity.member
+    accepted = _confirm_losses(at, signing, asset_id, to, accept_loss=accept_loss) if is_consent else []
+    signed = sign_asset_release_approval(identity, asset_id, to, now() + days * DAY_S, now(), accepted)
     causes_before = _fetch_release_status(signing, asset_id, to).causes if out is None else []
     result = signing.deliver(signed, out, publish=out is None)
     status_after = _fetch_release_status(signing, asset_id, to) if out is None else None
@@ -270,6 +284,30 @@ def _approve_all_versions(
     show_lines(result, at.as_json, *lines)
     if problem:
         raise typer.Exit(NEGATIVE)
+
+
+def _confirm_losses(
+    at: SigningOptions, signing: SigningContext, asset: str, to: str, *, accept_loss: bool
+) -> list[str]:
+    """Report what an owner's consent would give up, and return the data classes whose loss the user accepts."""
+    from comity.node.client import NodeError
+    from comity.node.client.consent_client import list_consent_losses
+    from comity.node.messages.copy_causes import describe_consent_losses
+
+    try:
+        losses = list_consent_losses(signing.create_reader_client(), asset, to)
+    except (NodeError, ConfigError):
+        # A consent can be signed without a node. It then covers no version that would lose a protection.
+        return []
+    if not losses:
+        return []
+    text = " ".join(describe_consent_losses(asset, losses))
+    if not (accept_loss or at.is_interactive):
+        raise ConfigError(f"Nothing was signed. {text} If you intend this, add --accept-loss.")
+    print_to_stderr(text)
+    if not accept_loss:
+        require_confirmation("Consent anyway?")
+    return sorted({loss.data_class for loss in losses})
 
 
 def _require_listed_approver(signing: SigningContext, credential: str, asset: str, recipient: str) -> None:
