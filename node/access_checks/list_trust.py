@@ -4,6 +4,7 @@ A step uses a list's latest record. It is refused if there is evidence that the 
 
 - The list may have been written after its record, for example in audit mode, or the record predates a restore.
 - A test wrote the list, or its last update got no permit, failed, or was rolled back.
+- The update of a table that the list is derived from has failed since the list was written.
 - The step's own run is about to write the list, or the step found a stored copy that differs from the record.
 - The list was last imported with `comity export --list`, but this run of the command didn't import it.
 - The list seems to have been renamed in the code, but not in the policy.
@@ -175,7 +176,7 @@ def refresh_list(
 def needs_new_record(core: CoalitionCore, home: NodeDirectory, version: Version) -> bool:
     """Check whether a list has to be recorded again before it is trusted, even if its content hasn't changed."""
     history = _read_history(home, version.body.asset)
-    if version.body.generation in (history.refused_after, *history.lookalikes):
+    if version.body.generation in (history.missed_after, *history.lookalikes):
         return True
     return _find_record_error(core, version) is not None
 
@@ -241,11 +242,14 @@ def _build_report_error(core: CoalitionCore, version: Version, state: str) -> Re
 
 
 def _require_no_failed_update(core: CoalitionCore, home: NodeDirectory, version: Version) -> None:
-    refused_after = _read_history(home, version.body.asset).refused_after
-    was_refused = version.header.realm == PRODUCTION and version.body.generation == refused_after
-    if was_refused or has_failed_rewrite(core, version):
+    missed_after = _read_history(home, version.body.asset).missed_after
+    was_missed = version.header.realm == PRODUCTION and version.body.generation == missed_after
+    if was_missed or has_failed_rewrite(core, version):
         name = format_local_asset_name(core, version.body.asset)
-        message = f"The last attempt to update the list {name} failed, so its record may be out of date."
+        message = (
+            f"The last attempt to update the list {name}, or one of its sources, failed, so its record may be out"
+            " of date."
+        )
         raise RequestRefusedError(STALE_LIST, message, 409, _advise_refresh(core, version))
 
 

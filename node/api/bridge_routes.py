@@ -123,8 +123,8 @@ from comity.node.intents.execution.input_evidence import require_reliable_inputs
 from comity.node.intents.execution.inspection_results import remember_failed_starts
 from comity.node.intents.execution.list_indexes import require_list_within_limit
 from comity.node.intents.execution.list_uses import check_suspect_inputs, track_new_versions
+from comity.node.intents.execution.missed_list_updates import note_failed_list_sources, note_refused_lists
 from comity.node.intents.execution.reads import list_unknown_records
-from comity.node.intents.execution.refused_lists import note_refused_lists
 from comity.node.intents.execution.relation_builds import remember_build
 from comity.node.intents.execution.stop_list import note_refused_outputs, note_stopped_step
 from comity.node.intents.execution.stop_observations import record_stop
@@ -506,7 +506,8 @@ async def report_step_failure(at: NodeContextParam, body: FailureRequest) -> Res
     with contextlib.suppress(RequestRefusedError):
         intent = parse_hex_id(body.intent, "intent")
         await at.service.call(remember_failed_starts, at.core, intent)
-        await at.service.call(record_stop, at.core, intent, body)
+        failed = await at.service.call(record_stop, at.core, intent, body)
+        await at.service.call(note_failed_list_sources, at.core, at.dependencies.home, failed)
     if not at.dependencies.config.openlineage_url:
         return build_json_response(FailureResponse(0))
     return await at.call_and_respond(lineage_outbox.record_step_failure, at.core, body)

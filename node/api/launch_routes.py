@@ -32,7 +32,7 @@ from comity.node.core.service import CoalitionService
 from comity.node.derived_state import held_run_lookup
 from comity.node.derived_state.evidence import has_device_evidence
 from comity.node.derived_state.step_responses import PENDING_OUTCOMES
-from comity.node.intents.execution.refused_lists import note_refused_lists
+from comity.node.intents.execution.missed_list_updates import note_refused_lists
 from comity.node.intents.execution.stop_list import note_refused_steps
 from comity.node.intents.runs import held_run_updates, launches
 from comity.protocol.limits import START_MARGIN_S

@@ -67,8 +67,8 @@ class ListHistory(msgspec.Struct, frozen=True):
     """The newest generation that has been compared with the baselines."""
     lookalikes: dict[int, str] = {}
     """The ID of a new asset that looks like the list under another name, keyed by the list's generation at the time."""
-    refused_after: int = 0
-    """The list's generation when a step last asked to update the list, and got no permit."""
+    missed_after: int = 0
+    """The list's generation when its step last got no permit, or one of its sources last failed."""
 
 
 def read_list_histories(home: NodeDirectory) -> dict[str, ListHistory]:

@@ -22,14 +22,19 @@ from comity.node.store.rows import DAY_S
 from comity.protocol.bodies.execution import Intent, Observation, Permit, Start
 from comity.protocol.bodies.outcome import convert_ranges_to_indices
 from comity.protocol.bodies.stops import STOP_CLAIM, Stop, parse_stop
+from comity.protocol.serialization.identifiers import PRODUCTION
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, filter_by_body_type
 
 STOPS_PER_PERMIT_MAX: Final = 64
 """The number of observations after which a permit gets no more. A dbt step needs one for each distinct cause."""
 
 
-def record_stop(core: CoalitionCore, intent_id: bytes, request: FailureRequest) -> None:
-    """Sign and list a failed step's report. A repeated report, or one about recorded outputs, changes nothing."""
+def record_stop(core: CoalitionCore, intent_id: bytes, request: FailureRequest) -> set[str]:
+    """Sign and list a failed step's report. A repeated report, or one about recorded outputs, changes nothing.
+
+    Returns:
+        The IDs of the production assets that the step failed to update.
+    """
     by_asset = {resolve_asset_id(core, name): codes for name, codes in request.codes_by_asset.items()}
     listed: dict[tuple[str, ...], tuple[VerifiedRecord[Intent], set[str]]] = {}
     linked_intents = list_linked_intents(core, intent_id)
@@ -48,9 +53,13 @@ def record_stop(core: CoalitionCore, intent_id: bytes, request: FailureRequest) 
             for codes, outputs in by_codes.items():
                 causes = tuple(code for code in codes if _may_sign_code(code, hides_votes=hides_votes))
                 _sign_stop(coalition, permit, Stop(classify_stop(codes), causes, frozenset(outputs)))
+    failed = set[str]()
     for codes, (intent, assets) in list(listed.items())[:STOPS_PER_PERMIT_MAX]:
         if classify_stop(codes) != "discarded":
             note_stopped_step(core, "step", request.run, intent.body.run.step, assets, codes, intent)
+            if intent.header.realm == PRODUCTION and not intent.body.run.is_adoption:
+                failed.update(assets)
+    return failed
 
 
 def _iter_unfinished_outputs(

@@ -243,6 +243,27 @@ def test_run_that_gets_no_permit_at_launch_stops_the_exports_of_its_list(shop):
     assert list_codes(shop.write, "feed") == STALE
 
 
+@pytest.mark.parametrize(("failing", "is_stopped"), [("raw", True), ("unrelated", False), ("table", False)])
+def test_failed_source_of_a_list_stops_its_exports(shop, failing, is_stopped):
+    def rebuild_list():
+        with open_step(shop.node, inputs=["staged", "table"], outputs=[PEOPLE]) as step:
+            step.write("people", step.read("staged")[["id"]][:1])
+
+    shop.start()
+    shop.write("raw")
+    shop.write("staged", "raw")
+    shop.write("table")
+    rebuild_list()
+    with pytest.raises(SentError), open_step(shop.node, outputs=[failing]):
+        raise SentError
+    if is_stopped:
+        assert list_codes(shop.write, "feed") == STALE
+        shop.write("raw")
+        assert list_codes(shop.write, "feed") == STALE
+        rebuild_list()
+    assert shop.write("feed") == [2, 3, 4]
+
+
 def test_refused_test_of_a_list_stops_nothing(shop, monkeypatch):
     shop.start()
     with monkeypatch.context() as patch:
