@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
+from comity.libraries.os_utils.atomic_files import write_atomically
 from comity.libraries.os_utils.local_files import is_special_file
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.toml_document import TomlDocument, parse_toml
@@ -109,23 +110,19 @@ def write_file(
     temp_path = path.with_name(f".{path.name}.{secrets.token_hex(8)}")
     with translate_os_errors(path, "written"):
         require_no_device(path)
-        descriptor = os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, OWNER_ONLY)
-        try:
-            with os.fdopen(descriptor, "wb") as file:
-                os.fchmod(descriptor, mode)
-                if owner is not None and os.geteuid() == 0:
-                    _change_owner(descriptor, owner.stat())
-                file.write(data)
-                file.flush()
-                os.fsync(descriptor)
-            if replace:
-                temp_path.replace(path)
-            else:
-                # Unlike a rename, a hard link fails if the target already exists.
-                path.hardlink_to(temp_path)
-        finally:
-            temp_path.unlink(missing_ok=True)
+        commit = Path.replace if replace else _rename_if_absent
+        with write_atomically(path, mode=OWNER_ONLY, temp_path=temp_path, commit=commit) as file:
+            os.fchmod(file.fileno(), mode)
+            if owner is not None and os.geteuid() == 0:
+                _change_owner(file.fileno(), owner.stat())
+            file.write(data)
         sync_folder(path.parent)
+
+
+def _rename_if_absent(source: Path, target: Path) -> None:
+    # Unlike a rename, a hard link fails if the target already exists.
+    target.hardlink_to(source)
+    source.unlink()
 
 
 def append_to_file(path: Path, data: bytes) -> None:

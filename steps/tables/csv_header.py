@@ -17,9 +17,10 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, TypeAlias
 
+from comity.libraries.phrases import format_count
 from comity.protocol.decision_inputs.column_classes import filter_listed_columns
 from comity.steps.tables.csv_lists import IdColumns
-from comity.steps.tables.formats import CsvSettings, FileFormatError, pluralize
+from comity.steps.tables.formats import CsvSettings, FileFormatError
 
 HEADER_CANDIDATE_ROWS: Final = 20
 """The number of leading rows that could be the header. This leaves room for a title and a block of export details."""
@@ -166,7 +167,7 @@ def _require_no_title(rows: NumberedRows) -> None:
     if not fitting[0]:
         other_line, other = rows[fitting.index(True)]
         raise FileFormatError(
-            f"Line {line} of the CSV file has {pluralize(len(names), 'field')}, but line {other_line} has"
+            f"Line {line} of the CSV file has {format_count(len(names), 'field')}, but line {other_line} has"
             f" {len(other)}.",
             "Give every column a name, or set `header` to skip a title. In R, omit row names with"
             " row.names = FALSE.",

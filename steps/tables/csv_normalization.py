@@ -28,6 +28,7 @@ from typing import Any, BinaryIO, Final, NoReturn
 
 import numpy as np
 
+from comity.libraries.phrases import format_count
 from comity.steps.tables import csv_cells, csv_lists, csv_text
 from comity.steps.tables.arrow import Table, pa, pc, redact_errors
 from comity.steps.tables.csv_header import (
@@ -40,7 +41,7 @@ from comity.steps.tables.csv_header import (
     find_header,
     measure_row_fit,
 )
-from comity.steps.tables.formats import CsvSettings, FileFormatError, UnwritableError, pluralize
+from comity.steps.tables.formats import CsvSettings, FileFormatError, UnwritableError
 
 SAMPLE_ROWS: Final = 100
 """The number of rows used to detect the separator and the header. The remaining rows must be consistent with them."""
@@ -314,7 +315,7 @@ class CsvLayout:
             else "Remove the line if it is a note, or fill the empty fields with NA."
         )
         raise FileFormatError(
-            f"Line {line} of the CSV file has {pluralize(cells, 'field')} separated by {separator_name}, but the"
+            f"Line {line} of the CSV file has {format_count(cells, 'field')} separated by {separator_name}, but the"
             f" header on line {self.lines_above_header + 1} has {len(self.used_columns)}.",
             remedy,
         )

@@ -103,11 +103,6 @@ def as_sentence(message: object) -> str:
     return text if text.endswith((".", "?", "!")) else f"{text}."
 
 
-def pluralize(count: int, noun: str) -> str:
-    """Return a count with its noun, such as "1 row" or "2 rows"."""
-    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
-
-
 def is_spark_class(value_type: type) -> bool:
     """Check whether a class comes from PySpark. Comity doesn't load whole Spark data frames into memory."""
     return any(base.__module__.partition(".")[0] == "pyspark" for base in value_type.__mro__)

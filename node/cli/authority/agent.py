@@ -9,10 +9,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from comity.libraries.phrases import format_count
 from comity.node.cli.authority.credential import RequestsOption, RowsOption, get_state_label
 from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.errors import NEGATIVE
-from comity.node.cli.terminal.formatting import format_count, format_time, format_time_to_minute, shorten_id
+from comity.node.cli.terminal.formatting import format_time, format_time_to_minute, shorten_id
 from comity.node.cli.terminal.options import (
     CommonOptions,
     SigningOptions,

@@ -6,8 +6,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
+from comity.libraries.phrases import format_count
 from comity.node.cli.terminal.commands import create_command_group, register_command
-from comity.node.cli.terminal.formatting import format_count, format_time, shorten_id
+from comity.node.cli.terminal.formatting import format_time, shorten_id
 from comity.node.cli.terminal.options import (
     CommonOptions,
     JsonOption,

@@ -11,9 +11,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
+from comity.libraries.phrases import format_count
 from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.errors import prefix_errors_with_path
-from comity.node.cli.terminal.formatting import format_count, format_time
+from comity.node.cli.terminal.formatting import format_time
 from comity.node.cli.terminal.options import (
     CommonOptions,
     declare_argument,

@@ -10,8 +10,8 @@ from typing import Any, Final
 
 from comity.attestation.authority.signing import compute_key_id
 from comity.attestation.bundles.engine_ids import ENGINES
+from comity.libraries.phrases import format_count
 from comity.node.cli.membership.protection_losses import describe_protection_losses
-from comity.node.cli.terminal.formatting import format_count
 from comity.node.client import NodeError
 from comity.node.client.list_filters import LIMIT_MAX, ListFilter
 from comity.node.client.problems import format_truncated_list

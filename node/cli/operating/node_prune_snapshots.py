@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import typer
 
+from comity.libraries.phrases import format_count
 from comity.node.cli.terminal.errors import NEGATIVE, require_confirmation
-from comity.node.cli.terminal.formatting import format_count
 from comity.node.cli.terminal.last_step import fetch_latest_lineage, rebuild_step_request
 from comity.node.cli.terminal.options import CommonOptions
 from comity.node.cli.terminal.output import Console, print_output, print_table

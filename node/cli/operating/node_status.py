@@ -11,9 +11,10 @@ from typing import TYPE_CHECKING, Annotated, Final, Literal
 
 import typer
 
+from comity.libraries.phrases import format_count
 from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.errors import NEGATIVE, exit_with_error
-from comity.node.cli.terminal.formatting import format_count, format_reason, format_time, shorten_id
+from comity.node.cli.terminal.formatting import format_reason, format_time, shorten_id
 from comity.node.cli.terminal.options import CommonOptions, declare_number_option
 from comity.node.cli.terminal.output import Console, print_json, print_output, print_table
 from comity.node.cli.terminal.progress import show_progress

@@ -6,10 +6,10 @@ from collections import defaultdict
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Annotated, Final
 
+from comity.libraries.phrases import format_count
 from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.formatting import (
     format_asset_partition,
-    format_count,
     format_time,
     format_time_to_minute,
     shorten_asset_name,

@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Final
 
 from comity.attestation.evaluation.claims import PermittedPartition
+from comity.libraries.phrases import format_count
 from comity.node.cli.provenance.verify_content import FILE_TYPES
-from comity.node.cli.terminal.formatting import format_count
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.runner_pipe import (
     FileCheckJob,

@@ -12,8 +12,9 @@ from itertools import groupby
 from operator import itemgetter
 from typing import TYPE_CHECKING, Annotated, Final, TypeVar
 
+from comity.libraries.phrases import format_count
 from comity.node.cli.terminal.commands import create_command_group, register_command
-from comity.node.cli.terminal.formatting import format_count, format_time
+from comity.node.cli.terminal.formatting import format_time
 from comity.node.cli.terminal.options import (
     CommonOptions,
     declare_argument,

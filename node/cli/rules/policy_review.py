@@ -18,6 +18,7 @@ from typing import Final
 
 import typer
 
+from comity.libraries.phrases import format_count
 from comity.libraries.sql_tracing.dbt_exposures import EXPOSURE_REASON_PREFIX
 from comity.node.cli.membership.coalition_output import print_coalition_warnings
 from comity.node.cli.rules.policy_outdated_assets import fetch_known_assets
@@ -29,7 +30,6 @@ from comity.node.cli.rules.policy_publishing import (
 from comity.node.cli.rules.policy_review_dbt import find_dbt_project, list_build_problems
 from comity.node.cli.rules.policy_review_writers import WRITER_REASON_PREFIX, add_direct_writers
 from comity.node.cli.terminal.errors import NEGATIVE
-from comity.node.cli.terminal.formatting import format_count
 from comity.node.cli.terminal.invocation import get_running_command, list_active_coalition_files
 from comity.node.cli.terminal.options import SigningOptions
 from comity.node.cli.terminal.output import Console, print_output, print_table, show_lines

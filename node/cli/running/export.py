@@ -12,11 +12,12 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
+from comity.libraries.phrases import format_count
 from comity.node.cli.running.exec import require_tables_extra
 from comity.node.cli.running.export_lists import convert_csv_advice, parse_lists
 from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.errors import DEFERRED, NEGATIVE, UNREACHABLE, USAGE, get_exit_status
-from comity.node.cli.terminal.formatting import format_count, shorten_id
+from comity.node.cli.terminal.formatting import shorten_id
 from comity.node.cli.terminal.options import (
     CommonOptions,
     RunCredentialOption,

@@ -14,8 +14,9 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
 
+from comity.libraries.phrases import format_count
 from comity.node.cli.terminal.commands import create_command_group, register_command
-from comity.node.cli.terminal.formatting import format_count, format_time_to_minute, shorten_id
+from comity.node.cli.terminal.formatting import format_time_to_minute, shorten_id
 from comity.node.cli.terminal.invocation import VerbatimText
 from comity.node.cli.terminal.options import (
     CommonOptions,

@@ -183,7 +183,7 @@ def _format_share(state: ShareState) -> Iterator[str]:
             " asset."
         )
         if not (state.missing or any(recipient.missing for recipient in state.recipients)):
-            yield "  Any recipients you add can also fetch this version."
+            yield "  Any recipients you add can also fetch this version, once the policy's releases allow them a copy."
     elif state.bytes_kept:
         yield (
             f"  The node has no file for the latest version. It stores {state.bytes_kept:,} bytes of other"

@@ -13,11 +13,6 @@ if TYPE_CHECKING:
     from comity.node.client.responses import ReasonEntry, RequestFact
 
 
-def format_count(number: int, noun: str) -> str:
-    """Format a number with a singular or plural noun, such as `1 row` or `2 rows`."""
-    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
-
-
 def format_asset_partition(asset: str, partition: str) -> str:
     """Format an asset and its partition in the syntax that commands accept, such as `orders@2026-12-01`."""
     return f"{asset}@{quote_if_needed(partition)}" if partition else asset

@@ -175,6 +175,7 @@ READER = [
         "/v1/proposals",
         "/v1/departures/nobody.example",
         "/v1/releases",
+        "/v1/consent-losses/x",
         "/v1/revocations",
         "/v1/owner-policies",
         "/v1/endings",
