@@ -6,12 +6,15 @@ A template lists the requirements of a law or a review, each with the records th
 from __future__ import annotations
 
 from functools import cache
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
 from comity.node.audit.legacy.formats import LAST_LEGACY_FORMAT, read_legacy_templates
-from comity.node.audit.wording import FIRST_OVERLAY_FORMAT, NEWEST_FORMAT, read_frozen_toml
+from comity.node.audit.wording import NEWEST_FORMAT, read_frozen_toml
+
+FIRST_OVERLAY_FORMAT: Final = 8
+"""The first format whose template file contains only the differences from the previous format."""
 
 
 class Requirement(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

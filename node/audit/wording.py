@@ -26,8 +26,6 @@ from comity.node.store.history import HeaderSummary
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 NEWEST_FORMAT: Final = 10
-FIRST_OVERLAY_FORMAT: Final = 8
-"""The first format whose files contain only the differences from the previous format."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,9 +57,8 @@ def load_wording(format_version: int) -> Wording:
     if format_version <= LAST_LEGACY_FORMAT:
         return Wording(read_legacy_phrases(format_version, read_frozen_toml))
     sections = read_frozen_toml(f"phrases_{format_version}.toml")
-    if format_version >= FIRST_OVERLAY_FORMAT:
-        for name, phrases in load_wording(format_version - 1).sections.items():
-            sections[name] = {**phrases, **sections.get(name, {})}
+    for name, phrases in load_wording(format_version - 1).sections.items():
+        sections[name] = {**phrases, **sections.get(name, {})}
     return Wording(sections)
 
 

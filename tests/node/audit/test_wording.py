@@ -18,8 +18,8 @@ from comity.node.audit.row_workloads import WORKLOADS_FORMAT
 from comity.node.audit.rows import DELIVERY_FORMAT, PERMIT_USE_FORMAT, READS_FORMAT, STATUS_FORMAT
 from comity.node.audit.statement import CURRENT_FORMAT
 from comity.node.audit.store_gaps import StoreCoverage
-from comity.node.audit.templates import load_templates
-from comity.node.audit.wording import FIRST_OVERLAY_FORMAT, load_wording, read_frozen_toml
+from comity.node.audit.templates import FIRST_OVERLAY_FORMAT, load_templates
+from comity.node.audit.wording import load_wording, read_frozen_toml
 from comity.protocol.bodies.outcome import Cause, Need, Obligation
 from report_vectors import ROOT, VECTORS_BY_FORMAT, hash_file, list_phrases, list_wording
 from system_tools import TOOL_TIMEOUT_S
