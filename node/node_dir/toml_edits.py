@@ -12,7 +12,7 @@ import stat
 from codecs import BOM_UTF8
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from comity.node.node_dir.private_files import write_file
 from comity.protocol.serialization.toml_document import KeyPath, TomlDocument
@@ -39,9 +39,10 @@ class _Excerpt:
         # The first statement may have a dotted key, or contain the key in an inline table.
         outermost = next(iter(self._statements))
         start = max(index for index, name in enumerate(key) if name == outermost)
-        self.parent: Any = self._statements
+        parent = cast("Any", self._statements)
         for name in key[start:-1]:
-            self.parent = self.parent[name]
+            parent = parent[name]
+        self.parent: Any = parent
         self.name = key[-1]
 
     def format_document(self) -> str:

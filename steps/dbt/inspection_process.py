@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, Final
+from typing import IO, Any, Final, cast
 
 from comity.libraries.os_utils.request_pipe import RequestPipe
 from comity.libraries.sql_tracing.dbt_environment import read_dbt_setting
@@ -54,9 +54,9 @@ class InspectionProcess:
             env=os.environ | variables,
         )
         stack.callback(self._stop)
-        self._pipe = RequestPipe(
-            self._process.stdin.fileno(), self._process.stdout.fileno(), prefix=RESPONSE_PREFIX
-        )
+        requests = cast("IO[bytes]", self._process.stdin)
+        responses = cast("IO[bytes]", self._process.stdout)
+        self._pipe = RequestPipe(requests.fileno(), responses.fileno(), prefix=RESPONSE_PREFIX)
         self._is_busy = False
 
     def send(self, request: TableRequest) -> TableResponse:

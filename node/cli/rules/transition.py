@@ -269,8 +269,10 @@ def withdraw_transition(
         signing, named, "withdrawn", organization_key=at.organization_key, kinds=("transition",)
     )
     withdrawn_id = signed.header.subject[0].hex()
+    is_waiver = False
     with contextlib.suppress(NodeError):
         rows = signing.create_reader_client().list_transitions()
+        is_waiver = any((row["transition"], row["type"]) == (withdrawn_id, "release") for row in rows)
         if any((row["transition"], row["state"]) == (withdrawn_id, "revoked") for row in rows):
             warnings.append(f"{shorten_id(withdrawn_id)} has already been withdrawn, so this has no effect.")
         # After a renewal, the earlier record remains active until it expires.
@@ -286,4 +288,6 @@ def withdraw_transition(
                 )
     print_warnings(warnings, strict=False)
     message = f"{signed.header.member} withdrew {shorten_id(withdrawn_id)}."
+    if is_waiver:
+        message += " Versions that were written while the waiver was active stay waived."
     deliver_and_report(signing, signed, out, message, as_json=at.as_json, warnings=warnings)
