@@ -56,6 +56,7 @@ if TYPE_CHECKING:
     from comity.dagster_bridge.gate.engine_tables import EngineTables
     from comity.steps.dbt.step_models import DbtModels
     from comity.steps.evidence.direct_writes import DirectWrite
+    from comity.steps.node_access.node_location import NodeLocation
 
 
 def check_non_tabular_export(
@@ -104,6 +105,24 @@ def check_direct_writes(step: GovernedStep, context: StepExecutionContext, signs
         # Only a dbt process that Comity starts can refuse a single model.
         stop_model = step.dbt.stop_model if has_dbt_resource(context) else None
     step.exports.check_direct_writes(step.response, _describe_output_code(context, signs), stop_model)
+
+
+def check_dbt_hooks(
+    context: StepExecutionContext, get_client: Callable[[], NodeClient], home: NodeLocation | None
+) -> list[CodedReason]:
+    """Call `check_project_hooks` for the whole dbt project of a step, whichever models are selected."""
+    from comity.dagster_bridge.introspection.dbt_declarations import read_asset_declarations
+    from comity.steps.dbt.file_writes import find_writing_hooks
+    from comity.steps.dbt.project_hooks import check_project_hooks
+
+    if context.assets_def is None:
+        return []
+    manifests = (get_dbt_manifest(spec.metadata) for spec in context.assets_def.specs)
+    manifest = next(filter(None, manifests), None)
+    if manifest is None or not find_writing_hooks(manifest):
+        return []
+    names = {table.id: table.asset for table in read_asset_declarations(context.assets_def)}
+    return check_project_hooks(context.step.key, manifest, names, get_client, home)
 
 
 def _describe_output_code(context: StepExecutionContext, signs: ExportHints) -> Iterator[OutputCode]:

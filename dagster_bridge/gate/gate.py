@@ -35,6 +35,7 @@ from comity.dagster_bridge.gate.copy_detection import check_output_for_copies, r
 from comity.dagster_bridge.gate.engine_tables import TRIAL_RESOURCE_KEY, EngineTables
 from comity.dagster_bridge.gate.exports import (
     AuditModeStep,
+    check_dbt_hooks,
     check_direct_writes,
     check_non_tabular_export,
     check_written_result,
@@ -95,6 +96,7 @@ from comity.steps.dbt.interrupts import stop_dbt_process
 from comity.steps.evidence.measurement import CodeMeasurement, measure_context
 from comity.steps.evidence.sources import attach_sources
 from comity.steps.lifecycle.errors import StepRefused
+from comity.steps.lifecycle.exports import report_predicted_refusal
 from comity.steps.lifecycle.permit_requests import (
     INTENT_ID_CHARS,
     RUNNABLE_OUTCOMES,
@@ -241,6 +243,8 @@ class Gate:
         tables = self.get_engine_tables(context)
         if tables.is_trial:
             tables.require_no_trial(context, tables.infer_write_kinds(context))
+        runs_dbt = "dagster_dbt/select" in context.op_def.tags and not is_in_test_mode(context)
+        predicted = check_dbt_hooks(context, self.get_waiting_client, self.options.home) if runs_dbt else []
         step = self.get_governed_step(context)
         if step is not None:
             step.begin(context)
@@ -249,7 +253,7 @@ class Gate:
                 check_direct_writes(step, context, self.options.weak_signs)
         elif is_in_test_mode():
             log_ungoverned_step(context)
-        if "dagster_dbt/select" in context.op_def.tags and not is_in_test_mode(context):
+        if runs_dbt:
             from comity.dagster_bridge.gate.dbt_declarations import warn_about_ineffective_declarations
 
             get_client = self.get_waiting_client if step is None else lambda: step.client
@@ -257,6 +261,8 @@ class Gate:
         audit_step = self.get_audit_mode_step(context)
         if audit_step is not None:
             audit_step.predict_direct_writes(context, self.options.weak_signs, self.options.code.root)
+            for cause in predicted:
+                report_predicted_refusal(audit_step.client, audit_step.request, cause)
         return StepResultInspector(
             context, step, self.is_any_governed, audit_step.client if audit_step else None
         )

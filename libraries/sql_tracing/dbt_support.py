@@ -112,6 +112,7 @@ _JINJA_QUERY_BLOCK: Final = re.compile(
 )
 """Matches a block of SQL that a model runs separately, such as with `run_query`."""
 _USE_TABLE: Final = "Set materialized='table', or apply the rule to a downstream table."
+_USE_EXPORT: Final = "Set materialized='table', and write the file with `comity export`."
 _USE_PYTHON: Final = "Apply the rule in a Python asset that returns a DataFrame instead."
 
 
@@ -356,7 +357,8 @@ def _explain_unsafe_build(model: ModelSettings, code: str, *, is_computed: bool)
     elif materialized not in ("table", "incremental") and (
         is_computed or is_filter or materialized not in ("view", "microbatch")
     ):
-        return f"This model is materialized as {materialized}. {_USE_TABLE}"
+        advice = _USE_EXPORT if materialized == "external" else _USE_TABLE
+        return f"This model is materialized as {materialized}. {advice}"
     # A plain mask on an incremental model matters only if the query reads that column.
     if model.reads_itself and (is_computed or is_filter or model.is_rebuilt_table):
         return (

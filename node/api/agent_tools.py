@@ -462,13 +462,20 @@ class _ToolCall(CatalogCall):
             if shown.outcome == "restrict"
             else ""
         )
+
+        async def run_job(query_job: QueryJob, error_hint: str = "") -> JobResult:
+            try:
+                return await self._run_job(query_job, error_hint)
+            except JobError as exc:
+                # A database error can quote data, so it needs the same access checks as rows.
+                if exc.job_result.detail:
+                    await require_unchanged_decisions(extract, may_have_waited=False)
+                    await self._call_on_worker_thread(self._authorize_rows, tables, extract.answer)
+                raise
+
         try:
-            job_result = await self._run_job(job, hint)
+            job_result = await run_job(job, hint)
         except JobError as exc:
-            # A database error can quote data, so it needs the same access checks as rows.
-            if exc.job_result.detail:
-                await require_unchanged_decisions(extract, may_have_waited=False)
-                await self._call_on_worker_thread(self._authorize_rows, tables, extract.answer)
             if exc.code in ("permit_expired", "adverse_held"):
                 raise StaleDecisionError from exc
             if len(extract_tables) > len(tables) and exc.code not in STATEMENT_ERROR_CODES:
@@ -495,7 +502,7 @@ class _ToolCall(CatalogCall):
             extract, PermittedStep(step, decision), may_have_waited=deadline is not None
         )
         await self._call_on_worker_thread(self._prepare_to_store, tables, extract.answer, job_result)
-        job_result = await self._run_job(msgspec.structs.replace(job, make=PermittedStep(step, decision)))
+        job_result = await run_job(msgspec.structs.replace(job, make=PermittedStep(step, decision)))
         request.version = job_result.version
         if shown.outcome == "restrict":
             causes = [*shown.causes, *decision.causes]
@@ -544,8 +551,11 @@ class _ToolCall(CatalogCall):
         return grant
 
     def _prepare_to_store(self, tables: list[QueryTable], extract: StepResponse, result: JobResult) -> None:
-        """Save a result's column lineage before its version is recorded, so that a crash can't separate the two."""
-        self._commit_to_serving(tables, extract)
+        """Check a result's inputs as for a query, and save its column lineage.
+
+        The lineage is saved before the version is recorded, so that a crash can't separate the two.
+        """
+        self._authorize_rows(tables, extract)
         self.request.column_sources = trace_column_sources(tables, extract.outputs, result.notes)
         get_agent_requests(self.at.core).save(self.request)
 

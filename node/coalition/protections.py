@@ -261,6 +261,24 @@ class AssetProtections:
         ]:
             yield from _describe_plain_checks(plain)
 
+    def _describe_lost_allowlist_classes(self, other: AssetProtections) -> Iterator[str]:
+        """Describe the allowlisted columns that are withheld because of a class that they lack in `other`."""
+        export = self.entry.export
+        weaker = other.entry.export
+        # The loss of a whole allowlist is reported separately.
+        if export is None or weaker is None:
+            return
+        names: list[str] = []
+        for name in export.columns:
+            if get_export_settings(weaker).is_exempt_from_scan(name) or other.is_masked_or_dropped(name):
+                continue
+            lost = get_column_classes(self.entry, name) - get_column_classes(other.entry, name)
+            is_blocked = PERSONAL in lost and not get_export_settings(export).is_exempt_from_scan(name)
+            if is_blocked or (lost and self.is_masked_or_dropped(name)):
+                names.append(name)
+        if names:
+            yield f"classify {_format_column_list(names)}"
+
     def describe_lost_protections(self, other: AssetProtections) -> Iterator[str]:
         """Describe each protection that an asset has now but that is missing or weaker under another policy.
 
@@ -279,6 +297,7 @@ class AssetProtections:
         if self._allowlist is not None:
             # An allowlist withholds every other column, regardless of classes and rules.
             shown = []
+            yield from self._describe_lost_allowlist_classes(other)
         elif no_longer_dropped := [name for name in shown if self.is_dropped(name)]:
             yield self._describe_dropped_columns(no_longer_dropped)
         elif other._allowlist is None:

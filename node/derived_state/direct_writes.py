@@ -32,12 +32,17 @@ from comity.protocol.serialization.verified import VerifiedRecord
 def find_exposed_personal_data(core: CoalitionCore, request: DirectWriteRequest) -> DirectWriteResponse:
     """Return the personal columns and inputs of an asset that is internal only by default.
 
+    If a step or hook without outputs sends an export, the response lists only that export.
+
     Raises:
         `RequestRefusedError`: `form_invalid` if the asset name is invalid.
     """
     asset = resolve_asset_id(core, request.asset)
     if not matches_type(asset, AssetId):
         raise RequestRefusedError("form_invalid", f"Invalid asset name {request.asset!r:.80}.", 422)
+    is_enforced = bool(request.sent_with) and _is_any_enforced(core, [asset])
+    if request.sent_with and is_export(core, asset):
+        return DirectWriteResponse(asset=asset, export=request.asset, is_enforced=is_enforced)
     export = next(
         (name for name in request.sent_with if get_column_allowlist(core, resolve_asset_id(core, name))), ""
     )
@@ -85,9 +90,8 @@ def find_exposed_personal_data(core: CoalitionCore, request: DirectWriteRequest)
     candidates = [own, *(_describe_stored_table(core, source, environment) for source in inputs)]
     names = [format_local_asset_name(core, source) for source in inputs]
     renamed = _find_renamed_exports(core, candidates)
-    return DirectWriteResponse(
-        sorted(columns), names, renamed, asset, export, has_entry, _is_any_enforced(core, renamed)
-    )
+    is_enforced = is_enforced or _is_any_enforced(core, renamed)
+    return DirectWriteResponse(sorted(columns), names, renamed, asset, export, has_entry, is_enforced)
 
 
 def _is_among_exports(core: CoalitionCore, namespace: str, path: str) -> bool:

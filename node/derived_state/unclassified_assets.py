@@ -17,6 +17,7 @@ from comity.node.derived_state.assets import format_local_asset_name
 from comity.node.derived_state.audit_mode_outcomes import predict_personal_columns
 from comity.node.derived_state.export_entries import is_internal_wildcard
 from comity.node.derived_state.exports import has_closed_policy, is_extract_or_pooling_asset
+from comity.node.derived_state.filter_lists import is_filter_list
 from comity.node.derived_state.returned_columns import find_returned_columns
 from comity.node.derived_state.undeclared_columns import compute_column_classes
 from comity.protocol.bodies.execution import MaterializationRecord
@@ -89,9 +90,10 @@ def find_reported_personal_columns(core: CoalitionCore, returned_columns: Return
 def may_be_unclassified(core: CoalitionCore, asset: str) -> bool:
     """Check whether an asset would count as unclassified if it had personal columns.
 
-    This is true if the asset is internal only by default and has no known downstream reader.
+    This is true if the asset is internal only by default and has no known downstream reader. The assets that a list
+    filters count as its readers.
     """
-    if not is_internal_by_default(core, asset):
+    if not is_internal_by_default(core, asset) or is_filter_list(core, asset):
         return False
     returned_columns = find_returned_columns(core, asset)
     return returned_columns is None or not returned_columns.has_reader

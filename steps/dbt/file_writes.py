@@ -42,13 +42,24 @@ def find_dbt_writes(manifest: Any, model: Any, *, is_restricted: bool = False) -
         calls.add("external")
     writes = [DirectWrite(call, path, 0) for call in sorted(calls)]
     if not is_restricted:
-        writes += _find_project_hook_writes(manifest, model)
+        writes += find_project_hook_writes(manifest, model)
     if model.get("language") == "python":
         writes += find_writes_in_source(model.get("raw_code") or "", path)
     return writes
 
 
-def _find_project_hook_writes(manifest: Any, model: Any) -> Iterator[DirectWrite]:
+def find_writing_hooks(manifest: Any) -> dict[str, Any]:
+    """Return the `on-run-start` and `on-run-end` hooks that may write a file, keyed by unique ID."""
+    nodes = manifest.get("nodes", {})
+    hooks: dict[str, Any] = {}
+    for key in (key for key in nodes if key.startswith("operation.")):
+        texts = [nodes[key].get("raw_code") or "", *_read_macros(manifest, nodes[key])]
+        if any(_WRITES_FILE.search(_COMMENTS.sub(" ", text)) for text in texts):
+            hooks[key] = nodes[key]
+    return hooks
+
+
+def find_project_hook_writes(manifest: Any, model: Any) -> Iterator[DirectWrite]:
     """Yield the file writes in `on-run-start` and `on-run-end` hooks that mention a model."""
     nodes = manifest.get("nodes", {})
     names = {name.lower() for name in (model.get("name"), model.get("alias")) if name}
@@ -89,7 +100,7 @@ def describe_model_code(name: str, manifest: Any, model: Any, *, is_unread: bool
 
     def has_hook_write() -> bool:
         # A project's hook would copy the model's existing table.
-        return any(_find_project_hook_writes(manifest, model))
+        return any(find_project_hook_writes(manifest, model))
 
     return OutputCode(name, scan_export, scan_other, list_columns, has_hook_write)
 

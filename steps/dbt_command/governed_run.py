@@ -8,7 +8,7 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any
 
-from comity.node.client import NodeClient, NodeError, RefusalRequest, StepResponse
+from comity.node.client import CodedReason, NodeClient, NodeError, RefusalRequest, StepResponse
 from comity.node.client.relation_schemas import RelationsRequest
 from comity.node.client.version_responses import DbtModelReport
 from comity.protocol.errors import ConfigError
@@ -19,6 +19,7 @@ from comity.steps.dbt.mistyped_classes import find_mistyped_classes
 from comity.steps.dbt.model_tracer import ModelTracer
 from comity.steps.dbt.offline_relations import look_up_relations
 from comity.steps.dbt.predicted_refusals import RefusalPredictor, RefusalReporter
+from comity.steps.dbt.project_hooks import check_project_hooks
 from comity.steps.dbt.relation_rules import RelationRules
 from comity.steps.dbt.step_models import DbtModels
 from comity.steps.dbt_command.builds import (
@@ -41,6 +42,7 @@ from comity.steps.lifecycle.errors import NodeUnavailable, StepDeferred, StepErr
 from comity.steps.lifecycle.exports import (
     build_audit_mode_export,
     report_defined_assets,
+    report_predicted_refusal,
     send_audit_column_report,
 )
 from comity.steps.lifecycle.permit_requests import report_refusal
@@ -88,8 +90,16 @@ class GovernedRun:
     def begin(self, code: CodeMeasurement, stack: ExitStack) -> None:
         """Get the decision, and start the permitted models. Closing `stack` reports those that weren't recorded."""
         try:
+            predicted = self._check_project_hooks()
+        except StepError as error:
+            self.error = error
+            self._task.disable_hooks(is_testing=False)
+            return
+        try:
             self._step = step = request_permits(self._task, code, self._options, stack)
             if step is not None:
+                for cause in predicted:
+                    stack.callback(report_predicted_refusal, step.client, step.request, cause)
                 stack.enter_context(step.client.summarize_warnings())
                 stack.callback(self._save_descriptions, step)
                 stack.callback(self._save_lineage, step)
@@ -105,6 +115,13 @@ class GovernedRun:
             self._task.disable_hooks(is_testing=bool(self._independent_tests))
         if self.response is not None:
             self._stops = explain_omitted_models(self.response) | self._stops
+
+    def _check_project_hooks(self) -> list[CodedReason]:
+        project = self._task.project
+        names = {key: table.asset for key, table in project.tables.items()}
+        home = self._options.node
+        get_client = partial(create_node_client, home)
+        return check_project_hooks(project.name, project.manifest, names, get_client, home)
 
     def _start(self, step: StepLifecycle) -> None:
         step.input_facts.is_waived = self._options.is_waived

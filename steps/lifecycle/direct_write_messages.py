@@ -6,6 +6,7 @@ No entry that these messages print for pasting lets a withheld column through.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Final
 
 from comity.node.client import CodedReason, PermittedOutput
 from comity.node.client.export_schemas import REVIEW_COMMAND, DirectWriteResponse
@@ -14,6 +15,29 @@ from comity.protocol.serialization.name_escaping import AssetName
 from comity.protocol.serialization.toml_values import quote_toml_string
 from comity.steps.enforcement.export_checks import format_column_names, get_asset_path
 from comity.steps.evidence.direct_writes import DirectWrite
+
+_EXPORT_ADVICE: Final = (
+    'To send a file, add an entry for it with `data_class = "outgoing"` and a `keep` list, and run'
+    " `comity export NAME --from DATABASE --table TABLE --to FILE` after dbt."
+)
+
+
+def _is_in_dbt_sql(writes: Sequence[DirectWrite]) -> bool:
+    """Check whether a dbt model or hook does the writing. Unlike a Python asset, it can't become an upload step."""
+    return any(write.path.endswith((".sql", ".yml")) for write in writes)
+
+
+def _format_dbt_advice(writes: Sequence[DirectWrite]) -> str:
+    is_external = any(write.call == "external" for write in writes)
+    edit = "Set materialized='table'." if is_external else "Remove the statement that writes the file."
+    return f"{edit} {_EXPORT_ADVICE}"
+
+
+def _format_internal_advice(name: str) -> str:
+    return (
+        f"Only if the data stays in your organization, add an entry with `{_format_pattern(name)}` and the class"
+        ' "internal" instead.'
+    )
 
 
 def _format_call_sites(writes: Sequence[DirectWrite]) -> str:
@@ -33,14 +57,16 @@ def explain_export_writes(
     output: PermittedOutput, writes: Sequence[DirectWrite], accepted: Sequence[str]
 ) -> CodedReason:
     name = get_asset_path(output)
+    fix = f"Remove the call, or move it into a second `outgoing` asset that reads {name} and returns nothing."
+    if _is_in_dbt_sql(writes):
+        fix = _format_dbt_advice(writes)
     message = (
         f"The code for {name} appears to write or upload data directly: {_format_call_sites(writes)}. The step was"
         " stopped, because Comity restricts only the table that it returns, so the call could send withheld data."
-        f" Remove the call, or move it into a second `outgoing` asset that reads {name} and returns nothing. Only if"
-        f" the call can't send a withheld value, add `{_format_setting(writes, accepted)}` to the asset's entry in the"
-        " project's policy file instead."
+        f" {fix} Only if the call can't send a withheld value, add `{_format_setting(writes, accepted)}` to the"
+        " asset's entry in the project's policy file instead."
     )
-    if not output.columns:
+    if not output.columns and not _is_in_dbt_sql(writes):
         message += f" If {name} is already such an upload step, declare the exports that it sends as its only inputs."
     return CodedReason("export_unseen", {"asset": output.asset}, message=message)
 
@@ -59,21 +85,47 @@ def explain_undeclared_writes(
         " stopped, because the asset has no policy entry of its own, so no allowlist protects that data."
     )
     fix = _format_entry_advice(name, found)
+    if _is_in_dbt_sql(writes) and not found.renamed:
+        fix = f"{_format_dbt_advice(writes)} {_format_internal_advice(name)}"
     return CodedReason("export_unplaced", {"asset": output.asset}, message=f"{problem} {fix}")
+
+
+def explain_project_hook(writes: Sequence[DirectWrite], found: DirectWriteResponse) -> CodedReason:
+    name = AssetName.from_id(found.asset).unescaped_path
+    problem = (
+        f"An on-run-start or on-run-end hook appears to write {name} to a file: {_format_call_sites(writes)}. The"
+        " command was stopped, because"
+    )
+    if found.export:
+        message = (
+            f"{problem} {name} is an export, and the hook would send its stored rows even after an opt-out or a policy"
+            f" change. {_format_dbt_advice(writes)}"
+        )
+        return CodedReason("export_unseen", {"asset": found.asset}, message=message)
+    message = (
+        f"{problem} {name} has personal or withheld columns ({format_column_names(found.columns)}), and no policy entry"
+        f" of its own. {_format_dbt_advice(writes)} {_format_internal_advice(name)}"
+    )
+    return CodedReason("export_unplaced", {"asset": found.asset}, message=message)
 
 
 def explain_sent_input(
     writes: Sequence[DirectWrite], found: DirectWriteResponse, accepted: Sequence[str]
 ) -> CodedReason:
     name = AssetName.from_id(found.asset).unescaped_path
-    advice = _format_entry_advice(name, found)
+    export_advice = f"To send it to someone else, write an `outgoing` asset from {name}, and upload that."
+    advice = (
+        f"{export_advice} If you renamed an export, copy its entry under the new name."
+        f" {_format_internal_advice(name)}"
+    )
+    if found.renamed:
+        advice = _format_entry_advice(name, found)
     reason = f"{name} has no policy entry of its own, so no allowlist protects that data. {advice}"
     setting = _format_setting(writes, accepted)
     if found.has_entry and not found.export:
         reason = (
-            f"{name} is not an export, so no allowlist protects that data. To send it to someone else, write an"
-            f" `outgoing` asset from {name}, and upload that. Only if the data stays in your organization, add"
-            f" `{setting}` to the entry of {name} in the project's policy file."
+            f"{name} is not an export, so no allowlist protects that data. {export_advice} Only if the data stays in"
+            f" your organization, add `{setting}` to the entry of {name} in the project's policy file."
         )
     elif not found.export and not found.renamed and any(write.is_upload for write in writes):
         reason += f" That entry also needs `{setting}`."
@@ -110,8 +162,8 @@ def explain_new_file(found: DirectWriteResponse) -> CodedReason:
         return CodedReason("export_unplaced", {"asset": found.asset}, message=message)
     message = (
         f"{new} would be written to a location that its step chose. The step was stopped, because {new} has no policy"
-        f" entry of its own, so no allowlist protects its data. {_describe_rename(found)} Only if the data stays in"
-        f' your organization, add an entry with `{_format_pattern(new)}` and the class "internal" instead.'
+        f" entry of its own, so no allowlist protects its data. {_describe_rename(found)}"
+        f" {_format_internal_advice(new)}"
     )
     return CodedReason("export_unplaced", {"asset": found.asset}, message=message)
 

@@ -424,3 +424,27 @@ def test_upload_step_does_not_copy_a_file_unless_its_inputs_are_exports(project)
             upload(*inputs)
         assert caught.value.codes == ["export_unseen"]
     assert not (project.folder / "sent.parquet").exists()
+
+
+def test_block_that_sends_an_internal_table_is_advised_to_write_an_export(project):
+    write(project, "people")
+    message = refuse(send, project, "people")
+    assert "write an `outgoing` asset from people" in message
+    assert 'data_class = "outgoing"' not in message
+    derive(project, "feed")
+    assert list(send(project, "feed")) == ["ward"]
+
+
+@pytest.mark.slow
+def test_command_prints_an_entry_that_can_be_pasted(project):
+    write(project, "people")
+    derive_file(project, "feed")
+    source = project.folder / "raw.csv"
+    PEOPLE[["email"]].to_csv(source, index=False)
+    intent = project.folder / "intent.toml"
+    intent.write_text(
+        'step = "send"\npurpose = "study"\n[outputs.out]\nasset = "acme"\nfile = "acme.csv"\nformat = "csv"\n'
+    )
+    command = ("sh", "-c", f'cp {source} "$COMITY_OUTPUT_OUT"')
+    result = run_comity("exec", "--home", project.node.home, "--intent", intent, "--", *command, status=1)
+    assert '\n[[assets]]\npattern = "*/acme"\ndata_class = "outgoing"\n' in result.errors

@@ -8,6 +8,7 @@ and lineage as an orchestrated step.
 from __future__ import annotations
 
 import base64
+import sys
 import uuid
 from collections.abc import Callable, Mapping
 from dataclasses import replace
@@ -30,12 +31,15 @@ from comity.node.cli.terminal.options import (
     load_signing_context,
 )
 from comity.node.cli.terminal.output import print_json, print_to_stderr, print_warnings
+from comity.node.messages.escaping import escape_invisible
+from comity.node.messages.trust_commands import format_trust_command
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import RECORD_BYTES_MAX
 
 app = create_command_group()
 
 if TYPE_CHECKING:
+    from comity.node.client.responses import ReasonEntry
     from comity.node.client.version_responses import ExecReport
     from comity.protocol.serialization.toml_document import TomlDocument
 
@@ -254,9 +258,11 @@ def _print_exec_report(report: ExecReport) -> None:
         else:
             print_to_stderr(f"The command was not started. Outcome: {report['outcome']}{intent}")
         for cause in report["causes"]:
-            print_to_stderr(f"  because {format_reason(cause)}")
+            _print_cause(cause)
         for need in report["needs"]:
             print_to_stderr(f"  needs {format_reason(need)}")
+        for command in _list_trust_commands(report):
+            print_to_stderr(f"  To allow the lower tier, the input's owner can run: {command}")
         for member, vote in report["votes"].items():
             print_to_stderr(f"  vote from {member}: {vote}")
         if any(need["code"] in ("tier", "fresh") for need in report["needs"]):
@@ -269,6 +275,20 @@ def _print_exec_report(report: ExecReport) -> None:
         )
     else:
         _print_output_results(report, intent)
+
+
+def _print_cause(cause: ReasonEntry) -> None:
+    text = format_reason(cause)
+    # Only this cause includes a policy entry to paste. Any other line break is untrusted, and stays escaped.
+    first, *others = text.split("\n") if cause["code"] == "export_unplaced" else [text]
+    print_to_stderr(f"  because {first}")
+    sys.stderr.writelines(f"{escape_invisible(line)}\n" for line in others)
+
+
+def _list_trust_commands(report: ExecReport) -> list[str]:
+    """Return the commands that allow the outputs of a deferred step to have a lower trust tier than its inputs."""
+    slopes = (cause["parameters"] for cause in report["causes"] if cause["code"] == "trust_slope")
+    return sorted({format_trust_command(str(slope["asset"]), int(slope["tier_to"])) for slope in slopes})
 
 
 def _print_output_results(report: ExecReport, intent: str) -> None:
@@ -285,4 +305,4 @@ def _print_output_results(report: ExecReport, intent: str) -> None:
         for change in output["changes"]:
             print_to_stderr(f"  {change}")
         for cause in output["causes"]:
-            print_to_stderr(f"  because {format_reason(cause)}")
+            _print_cause(cause)

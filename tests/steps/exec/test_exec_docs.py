@@ -184,7 +184,9 @@ async def test_script_reads_dagster_output_once_owner_allows_trust_downgrade(tem
         )
         assert sorted(suggested_command.split()) == sorted(allow_command.split())
         assert suggested_command in why.output
-        await project.run(allow_command)
+        printed = await project.run(retry_command, status=75)
+        (printed_command,) = re.findall("comity transition publish .*", printed.errors)
+        await project.run(printed_command)
         await project.run(retry_command.replace("--run", "--wait 60 --run"))
         assert (set(project.written().columns), len(project.written())) == (set(NEEDED), 10)
 

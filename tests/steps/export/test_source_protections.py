@@ -8,6 +8,7 @@ import pandas as pd
 import pytest
 
 import comity
+from command_line import run_comity
 from export_shop import VENDOR, build_export_policy, find_advised_options, read_sent_rows
 
 pytestmark = pytest.mark.slow
@@ -107,3 +108,27 @@ def test_copy_of_a_withheld_column_is_refused_only_if_that_is_personal(shop):
     table.assign(region="north").to_csv("customers.csv", index=False)
     shop.export()
     assert read_sent_rows() == {"id": ["a", "b", "c"], "region": ["north"] * 3}
+
+
+def test_unpublished_class_of_an_allowlisted_column_stops_the_export(shop):
+    shop.start()
+    Path("comity").mkdir()
+    for column, is_refused in (("email", False), ("region", True)):
+        policy = build_export_policy(f'{VENDOR}\ncolumn_classes = {{ personal = ["{column}"] }}')
+        Path("comity/policy.toml").write_text(policy.replace('rules = "policy.cedar"\n', ""))
+        if is_refused:
+            assert shop.list_refusal_codes() == ["rules_not_published"]
+        else:
+            shop.export()
+
+
+def test_imported_list_is_not_reported_as_unclassified(shop, caplog):
+    entry = f'{VENDOR}\nwithout_listed = {{ email = "opt_outs" }}'
+    shop.start(entry, more='[column_classes]\npersonal = ["email"]\n')
+    Path("opt_outs.csv").write_text("email\nb@example.org\n")
+    options = ("--to", "vendor.csv", "--list", "opt_outs=opt_outs.csv", "--id-column", "email")
+    result = run_comity(
+        "export", "exports/vendor", "--home", shop.node.home, "--from", "customers.csv", *options
+    )
+    assert read_sent_rows()["id"] == ["007", "9"]
+    assert "unclassified" not in result.output + result.errors + caplog.text
