@@ -366,14 +366,15 @@ class ProblemFrame(CanonicalStruct, frozen=True, tag="problem", tag_field="frame
         """Build a response from a message of any length, without cutting off a command in backticks."""
         if len(message) <= DETAIL_CHARS_MAX:
             return cls(code, message)
-        room = DETAIL_CHARS_MAX - len("... ")
+        room = DETAIL_CHARS_MAX - len(" ...")
         text = message[:room]
         if text.count("`") % 2:
             start = text.rindex("`")
-            end = message.find("`", room) + 1
-            # Make room for the first command by dropping the opening words. Omit any other command that doesn't fit.
-            if text.count("`") == 1 and end and end - room < start:
-                return cls(code, "... " + message[end - room : end].partition(" ")[2])
+            command = message[start : message.find("`", room) + 1]
+            # Make room for the first command by dropping the words before it. Omit any other command that doesn't fit.
+            if text.count("`") == 1 and 0 < len(command) < room:
+                opening = message[: room - len(command)].rpartition(" ")[0]
+                return cls(code, f"{opening} ... {command}")
             text = text[:start]
         return cls(code, f"{text.rstrip()} ...")
 

@@ -128,6 +128,7 @@ def test_shortened_problem_never_has_part_of_a_command(length):
         assert len(detail) <= 255
         assert set(re.findall("`[^`]*`?", detail)) <= {command, "`comity share`"}
         assert "`" in detail or length > 200
+        assert detail.startswith(message[:3]) or length > 200
 
 
 def test_tables_derived_from_a_waived_table_need_no_coalition_with_the_owner(study_harness):
