@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from itertools import chain, islice
+from typing import Final
 
 from comity.attestation.evaluation.evaluation_context import Governance
 from comity.attestation.evaluation.inherited_classes import (
@@ -11,6 +13,7 @@ from comity.attestation.evaluation.inherited_classes import (
     get_column_labels,
 )
 from comity.attestation.policy.exports import ExportSettings, get_export_settings
+from comity.attestation.state_machines.invalidation import iter_previous_versions
 from comity.libraries.sql_tracing.columns import ALL_COLUMNS
 from comity.libraries.sql_tracing.dbt_exposures import EXPOSURE_REASON_PREFIX
 from comity.node.access_checks.list_losses import find_opt_out_lists
@@ -40,10 +43,14 @@ from comity.node.derived_state.unclassified_assets import (
 from comity.node.derived_state.undeclared_columns import compute_column_classes
 from comity.node.derived_state.versions import find_original_version
 from comity.node.store.queries import iter_domain_assets
+from comity.node.views.uses import may_have_read_inputs
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.decision_inputs.column_classes import PERSONAL, compute_matching_keys, fold_case
 from comity.protocol.serialization.name_escaping import AssetName, escape_column_name, unescape_column_name
 from comity.protocol.serialization.verified import VerifiedRecord
+
+_RECENT_VERSIONS_MAX: Final = 32
+"""The number of an asset's versions that are searched for a partner's reads, which can lag behind the writes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -319,15 +326,31 @@ def _iter_unread_personal_assets(
 ) -> Iterator[tuple[str, list[str]]]:
     """Yield each governed asset in `assets` that has personal columns, together with those columns.
 
-    The caller passes the assets that no step reads. Such an asset may be an undeclared export, because someone may be
-    using it outside Comity.
+    The caller passes the assets that none of this organization's steps read. Unless a partner's step reads it, such an
+    asset may be an undeclared export, because someone may be using it outside Comity.
     """
     for asset in assets:
         if not governance.is_governed(asset):
             continue
         table = _load_input_table(core, asset)
-        if table is not None and table.personal:
+        if table is not None and table.personal and not _is_read_by_partner(core, asset):
             yield asset, [name for key, name in table.columns.items() if key in table.personal]
+
+
+def _is_read_by_partner(core: CoalitionCore, asset: str) -> bool:
+    """Check whether a partner's step may have read a recent version of an asset, in any coalition."""
+    for coalition in core.coalitions.list_active_cores():
+        latest = None if coalition.is_sole_member else _get_latest_version(coalition, asset)
+        if latest is None:
+            continue
+        versions = chain([latest], iter_previous_versions(coalition.record_set, latest))
+        store = coalition.store
+        for version in islice(versions, _RECENT_VERSIONS_MAX):
+            readers = store.get_by_row_numbers(store.find_reader_row_numbers([version.id]))
+            partners = (row for row in readers if row.member != core.identity.member)
+            if any(row.kind != "intent" or may_have_read_inputs(coalition, row) for row in partners):
+                return True
+    return False
 
 
 def _collect_input_assets(core: CoalitionCore) -> set[str]:

@@ -378,6 +378,8 @@ class _UsesCollector:
         self._requests: dict[bytes, RecordRow | None] = {}
         """The intents that read the asset. The value is `None` if the intent has a result or is outside the time range.
         """
+        self._unconfirmed: dict[bytes, bool] = {}
+        """For each intent that isn't known to have started, whether its step was sent the asset's keys or files."""
         self._results_without_intent: dict[bytes, int] = {}
         """The times of this organization's results whose intent record had not been seen yet, keyed by intent ID."""
 
@@ -421,10 +423,14 @@ class _UsesCollector:
         grant = row.read_body(ShareRelease) if row.kind == "share_release" else None
         if grant is None:
             return
+        is_needed = grant.files or self._unconfirmed
+        permit = self._core.record_set.get(grant.permit, Permit) if is_needed else None
+        is_own = row.member == self._core.identity.member
+        if is_own and permit is not None and permit.body.intent in self._unconfirmed:
+            self._unconfirmed[permit.body.intent] = True
         if not grant.files:
             self.keys.add_key_release(row, grant)
             return
-        permit = self._core.record_set.get(grant.permit, Permit)
         member = permit.member if permit is not None else get_member_id(grant.to or "")
         for version in filter(self._slots.__contains__, grant.versions):
             if self._slots[version][0] == row.member:
@@ -487,6 +493,8 @@ class _UsesCollector:
                 is_confirmed = has_started(self._core, row.id, row.member)
                 for group in intent_body.classes:
                     if not group.collect_input_ids().isdisjoint(version_ids):
+                        if not is_confirmed:
+                            self._unconfirmed[row.id] = False
                         self._count_use(
                             row,
                             row.id,
@@ -568,6 +576,11 @@ class _UsesCollector:
                 " period that wrote no output are not listed."
             )
         writer = self._core.record_set.epoch.find_asset_writer(self._target.asset)
+        if served := sum(self._unconfirmed.values()):
+            yield (
+                f"Your node sent keys or tables to {served} of the steps that are not known to have started. Assume"
+                " that those steps read the data."
+            )
         if any(get_extract_source(use["asset"]) and use["unconfirmed"] for use in self.rows.values()):
             yield "A partner's node that runs Comity 0.8.0 or earlier doesn't report which queries of its agents ran."
         if self.keys.list_holders() and writer != self._core.identity.member:
@@ -636,7 +649,7 @@ def collect_derived_assets(
         yield from _add_out_of_date_versions(
             out_of_date_rows, ((derived.core, derived.row.id) for derived in batch if derived.is_new), period
         )
-        for descendant in batch:
+        for descendant in chain(batch, *map(_iter_partner_extracts, batch)):
             if descendant.body.asset != target.asset and descendant.row.at in period:
                 _add_derived_asset(rows, descendant)
         yield None
@@ -783,6 +796,20 @@ def _iter_descendant_batches(
                 batch = []
         current_level = next_level
     yield batch
+
+
+def _iter_partner_extracts(source: _Descendant) -> Iterator[_Descendant]:
+    """Yield the extracts that partners' agents received from a version. An extract is never committed."""
+    core = source.core
+    if core.is_sole_member or not source.is_new:
+        return
+    for row in core.store.get_by_row_numbers(core.store.find_reader_row_numbers([source.row.id])):
+        if row.kind != "actuation" or row.member == core.identity.member:
+            continue
+        body = row.read_body(MaterializationRecord)
+        header = row.read_header()
+        if body and header and header.outcome == "staged" and get_extract_source(body.asset):
+            yield _Descendant(core, row, body, source.body.asset, source.steps + 1, is_new=True)
 
 
 def _iter_lineage_keys(

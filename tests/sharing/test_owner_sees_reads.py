@@ -8,6 +8,7 @@ from agents import create_agent, update_node_config
 from audit_scenario import read_decision_rows
 from comity.libraries.os_utils.memory_folder import MEMORY_VARIABLE
 from comity.node.core import extract_reports
+from comity.protocol.decision_inputs.extracts import get_extract_source
 from command_line import run_comity
 from node_barrier import settle
 from overview_data import fetch_overview, start_web_ui
@@ -93,6 +94,31 @@ def test_owner_sees_an_extract_of_a_derived_table(harness):
     settle()
     start_web_ui(harness, study.north)
     assert ("agent", f"{INSTITUTE}/pooled", "extract", "stated", False) in list_disclosures(study.north)
+    derived = study.north.comity("uses", "released", "--downstream")["made"]
+    assert [(get_extract_source(row["asset"]), row["steps"], row["versions"]) for row in derived] == [
+        ("", 1, 1),
+        (f"{INSTITUTE}/pooled", 2, 1),
+    ]
+
+
+def test_owner_is_told_that_an_unconfirmed_step_got_a_key(harness, monkeypatch):
+    study, agent = create_partner_agent(harness)
+    monkeypatch.setattr(extract_reports, "_send_extracts", lambda *_: None)
+    agent.query_rows(QUERY)
+    settle()
+    uses = study.north.comity("uses", "released")
+    assert [use["unconfirmed"] for use in uses["uses"]] == [1]
+    assert any("sent keys or tables to 1 " in note for note in uses["unknown"])
+
+
+def test_table_that_only_a_partner_reads_is_not_listed_as_unread(harness):
+    personal = '[column_classes]\npersonal = ["name"]\n'
+    study = create_shared_study(harness, UNSEALED_POLICY.replace("[[assets]]", personal + "[[assets]]", 1))
+    study.release(1)
+    assert len(study.north.comity("policy", "review", "--coalition", "study")["unread"]) == 1
+    study.read()
+    study.release(2)
+    assert not study.north.comity("policy", "review", "--coalition", "study")["unread"]
 
 
 def test_agent_is_offered_a_copy_of_a_shared_table_but_not_the_table(harness):
