@@ -18,6 +18,7 @@ from typing import Literal
 from comity.attestation.evaluation.adverse import OUT_OF_DATE
 from comity.attestation.state_machines.releases import ReleaseNeeds, list_recipients_awaiting_approval
 from comity.node.access_checks.authorization import iter_unmet_conditions
+from comity.node.access_checks.receiver_conditions import check_result_was_copied
 from comity.node.access_checks.request import AccessRequest, Remedy, UnmetCondition
 from comity.node.client.problems import RequestRefusedError, format_clause
 from comity.node.client.step_schemas import CodedReason
@@ -167,6 +168,15 @@ def get_copy_status(core: CoalitionCore, record: VersionRecord, recipient: str) 
     if is_copied(core, record, recipient):
         return CopyStatus(record, recipient, "copied", ReleaseNeeds(), last_approved=last)
     return _build_uncopied_status(core, record, recipient, last)
+
+
+def reopen_withdrawn_copy(core: CoalitionCore, status: CopyStatus) -> CopyStatus:
+    """Return a copied version as uncopied if its approval was withdrawn. Fetches and keys then need a new approval."""
+    if status.state != "copied":
+        return status
+    if not any(check_result_was_copied(build_copy_request(core, status.version, status.recipient))):
+        return status
+    return _build_uncopied_status(core, status.version, status.recipient, status.last_approved)
 
 
 def _build_uncopied_status(

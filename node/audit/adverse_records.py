@@ -8,10 +8,11 @@ authorization with the same functions that nodes use to vote, so a report lists 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from comity.attestation.authority.verification import KeyDirectory, verify_record
+from comity.attestation.bundles.engine_ids import ENGINES
 from comity.attestation.bundles.offline import build_vote_context, find_common_code_statements
 from comity.attestation.evaluation.adverse import (
     OUT_OF_DATE,
@@ -20,6 +21,7 @@ from comity.attestation.evaluation.adverse import (
     is_taint_report,
 )
 from comity.attestation.evaluation.approvals import DECLINED
+from comity.attestation.evaluation.evaluation_context import EvaluationContext
 from comity.attestation.evaluation.recognition import list_vouched_origins
 from comity.attestation.evaluation.reporting_rights import (
     ReportingRights,
@@ -221,6 +223,16 @@ class AdverseRecordFinder:
             )
         except (KeyError, DecodeError):
             return []
+
+    def rebuild_vote_context(self, vote: StoredRecord) -> EvaluationContext | None:
+        """Return the records and the edition with which a vote was cast, or `None` if any is unavailable."""
+        records = _LazyVerifiedRecords(self._find_verified)
+        try:
+            governance = self._history.build_epoch_governance(vote.body.epoch)
+            governance = replace(governance, edition=ENGINES[vote.body.engine])
+            return build_vote_context(records[vote.id].as_type(Vote), records, governance)
+        except (KeyError, DecodeError):
+            return None
 
     def format_permit_vouchers(self, permit: Permit, group: PartitionGroup) -> Iterator[str]:
         """Yield the vouchers that a permit relies on, formatted for the `vouched_by` field of an audit report.

@@ -84,7 +84,9 @@ class ReportRow(msgspec.Struct, kw_only=True, gc=False, forbid_unknown_fields=Tr
     """The members that own the data."""
     approved_by: Strings = ()
     """The people who approved, with their authority classes. A decision row lists the approvals that the decision
-    relied on, except those that had been withdrawn, or whose credential had become invalid, by that time."""
+    relied on, except those that had been withdrawn, or whose credential had become invalid, by that time. From
+    format 10, it omits the approvals that no rule could see, such as a partner's approval of its own use of your data.
+    An approval that was valid is listed even if no rule required it."""
     declined_by: Strings = ()
     """The people who declined. A decision row lists everyone who declined before the decision."""
     votes: Strings = ()

@@ -21,6 +21,7 @@ import msgspec
 
 from comity.attestation.evaluation.approvals import DECLINED
 from comity.attestation.evaluation.claims import PermittedGroup, get_unpermitted_outcome_kind
+from comity.attestation.evaluation.evaluation_context import EvaluationContext
 from comity.attestation.evaluation.reviews import ValidCodeStatements
 from comity.attestation.policy.releases import EVERYBODY, find_approval_problem
 from comity.attestation.state_machines.deletions import DELETED, STORE, compute_deletion_subject
@@ -71,6 +72,7 @@ from comity.node.audit.rows import (
 from comity.node.client.delivery_schemas import EXPORT_ORCHESTRATOR
 from comity.node.client.result_preview_schemas import PREVIEW_CLAIM
 from comity.node.derived_state.disclosure_rules import is_agent_extract
+from comity.node.derived_state.signer_owners import collect_counted_approver_ids, was_reviewer_ignored
 from comity.node.messages.pooled import PADDED_CONTENT_DESCRIPTIONS
 from comity.node.store.history import StoredRecord
 from comity.protocol.bodies.deliveries import DELIVERY_CLAIM, read_delivery
@@ -300,6 +302,7 @@ class IntentRowBuilder:
         self._claims = {(p.id, c.index): c for p in by_kind.get("permit", ()) for c in p.body.claims}
         self._votes_by_decision: dict[bytes, list[StoredRecord]] = {}
         self._code: dict[bytes, list[ValidCodeStatements]] = {}
+        self._contexts: dict[bytes, EvaluationContext | None] = {}
         self._holder = history.describe_credential_holder(self.intent.body.credential)
         self._has_status = history.format_version >= STATUS_FORMAT
         self._stops: dict[tuple[bytes, int], dict[bytes, Stop]] = {}
@@ -387,6 +390,9 @@ class IntentRowBuilder:
         ]
         # An approver's clock may be ahead of the decision's time.
         until = max((decision.body.t, *(response.header.at for response in approvals)))
+        if approvals and (context := self._find_vote_context(decision)):
+            counted = collect_counted_approver_ids(context, index)
+            approvals = [response for response in approvals if response.authority in counted]
         self._add_approvers_and_decliners(
             row,
             [response for response in approvals if not self._was_approval_revoked(response, decision)],
@@ -528,13 +534,25 @@ class IntentRowBuilder:
             )
             listed = (history.wording("name.unsigned_author", name=name) for name in unsigned)
             row.authors = sort_unique((*signed.values(), *listed))
+            context = self._find_vote_context(decision) if code.reviews else None
             reviews = [
                 (review.by_person, history.describe_approver(stored))
                 for review in code.reviews
                 if (stored := history.find(review.record.id))
+                and not (context and was_reviewer_ignored(context, index, review.chain))
             ]
             row.reviewers = sort_unique(who for by_person, who in reviews if by_person)
             row.forge_reviews = sort_unique(who for by_person, who in reviews if not by_person)
+
+    def _find_vote_context(self, decision: StoredRecord | None) -> EvaluationContext | None:
+        """Return the context of one of a decision's votes, in the formats that omit signers whom voters ignored."""
+        votes = self._get_votes(decision)
+        if not votes or self.history.format_version < READS_FORMAT:
+            return None
+        vote = min(votes, key=lambda record: record.id)
+        if vote.id not in self._contexts:
+            self._contexts[vote.id] = self.findings.rebuild_vote_context(vote)
+        return self._contexts[vote.id]
 
     def _was_approval_revoked(self, approval: StoredRecord, decision: StoredRecord) -> bool:
         """Check whether the members that voted on `decision` knew that an approval had been revoked.

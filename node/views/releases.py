@@ -24,6 +24,7 @@ from comity.node.access_checks.copy_status import (
     iter_all_copy_statuses,
     iter_partition_copy_statuses,
     list_copy_blockers,
+    reopen_withdrawn_copy,
 )
 from comity.node.access_checks.request import Remedy
 from comity.node.client.governance_schemas import list_copy_refusal_codes
@@ -302,10 +303,11 @@ def _explain_ignored_approval(
 def _iter_version_approval_rows(core: CoalitionCore) -> Iterator[ReleaseEntry]:
     """Yield the `comity release list` rows for releases in which each version needs its own approval.
 
-    Versions that were already copied to the partner are skipped. A fully approved version gets one row for each
-    approval. Any other version gets one row that shows what is missing.
+    Versions that were already copied to the partner are skipped, unless their approval was withdrawn. A fully approved
+    version gets one row for each approval. Any other version gets one row that shows what is missing.
     """
-    for result in iter_all_copy_statuses(core):
+    for status in iter_all_copy_statuses(core):
+        result = reopen_withdrawn_copy(core, status)
         if result.state == "copied":
             continue
         version = result.version

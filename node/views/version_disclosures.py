@@ -23,9 +23,11 @@ from comity.node.client.export_schemas import OUTGOING
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.approvers import get_signing_credential
 from comity.node.derived_state.export_entries import is_export_entry
+from comity.node.derived_state.signer_owners import collect_counted_approver_ids
 from comity.node.derived_state.step_starts import find_output_start
 from comity.node.store.rows import RecordRow, build_record_row, compute_slot_subject
 from comity.node.views.column_facts import read_column_masks
+from comity.node.views.evaluation_traces import rebuild_evaluation_context
 from comity.protocol.bodies.execution import (
     Intent,
     MaterializationRecord,
@@ -295,17 +297,20 @@ def _read_decision(core: CoalitionCore, permit_id: bytes) -> _Decision | None:
 
 
 def _iter_approvers(core: CoalitionCore, permit: Permit) -> Iterator[str]:
-    """Yield the people whose approvals a permit relied on, unless its voters knew that they had been revoked."""
+    """Yield the people whose approvals a permit relied on, unless its voters ignored them or knew of a revocation."""
     about = core.store.find_by_subject(permit.intent, kind="observation")
     vote_request = core.record_set.get(permit.ask, VoteRequest) if about else None
     if vote_request is None:
         return
-    adverse = {
-        record_id for vote in core.record_set.get_all(permit.votes, Vote) for record_id in vote.body.adverse
-    }
+    votes = list(core.record_set.get_all(permit.votes, Vote))
+    adverse = {record_id for vote in votes for record_id in vote.body.adverse}
     revoked = {subject for record in core.store.get(adverse) for subject in record.header.subject}
     relied = {record.id for record in about}.intersection(vote_request.body.relied)
-    for record in core.record_set.get_all(relied, Observation):
+    approvals = list(core.record_set.get_all(relied, Observation))
+    if approvals and votes and (context := rebuild_evaluation_context(core, votes[0])):
+        counted = set[bytes]().union(*(collect_counted_approver_ids(context, c.index) for c in permit.claims))
+        approvals = [record for record in approvals if record.authority in counted]
+    for record in approvals:
         credential = get_signing_credential(core, record)
         is_approval = (record.body.claim, record.header.outcome) == ("approval", "approved")
         is_revoked = not revoked.isdisjoint({record.id, record.header.authority, record.header.key})

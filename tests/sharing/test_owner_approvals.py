@@ -2,18 +2,27 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 
 import comity
 from agents import CredentialHolder
+from audit_scenario import read_decision_rows
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.limits import LEASE_S
-from sealed_study import UNSEALED_POLICY
+from command_line import run_comity
+from node_barrier import settle
+from overview_data import fetch_overview, start_web_ui
+from script_clinic import run_copy_step
+from sealed_study import EACH_VERSION, UNSEALED_POLICY
 from shared_study import create_shared_study
 from shifted_clock import ShiftedClock
 from study_coalitions import (
     APPROVED,
     DEFERRED,
+    INSTITUTE,
+    NORTH,
     SOUTH,
     build_asset_rule,
     create_approver,
@@ -35,6 +44,7 @@ def test_only_the_owner_is_asked_and_only_its_approval_counts(study_harness):
     south = study_harness.member(SOUTH)
     study = create_shared_study(study_harness, UNSEALED_POLICY, RULE, south)
     study.release(1)
+    study.institute.comity("share", "pooled", "--to", SOUTH)
     intent = request_read(study)
     wait_until_truthy(lambda: study.north.comity("waiting"))
     assert south.comity("waiting") == []
@@ -47,6 +57,22 @@ def test_only_the_owner_is_asked_and_only_its_approval_counts(study_harness):
     assert request_read(study) == intent
     create_approver(study.north, "study")(intent)
     assert len(study.read(wait_max_s=30.0))
+
+    report = study_harness.directory / "report"
+    study.institute.comity("audit", "--out", report, "--names")
+    (row,) = (
+        row for row in read_decision_rows(report) if (row["record"], row["outcome"]) == (intent, "execute")
+    )
+    assert [name.partition("/")[0] for name in row["approved_by"]] == [NORTH]
+    run_comity("verify", report, "--roots", report / "roots.toml", "--accept", "enforced,whole")
+
+    # Disclosures list the step's approvers once its result has been sent on.
+    study.north.comity("release", "approve", f"{INSTITUTE}/pooled", "--to", SOUTH)
+    settle()
+    run_copy_step(f"{INSTITUTE}/pooled", "released", **study.build_step_options(south))
+    start_web_ui(study_harness, study.institute)
+    (sent,) = fetch_overview(study.institute)["left"]
+    assert [NORTH in name for name in sent["allowed"][0]["policies"][0]["approved_by"]] == [True]
 
 
 def test_owner_sends_no_file_if_an_older_edition_permits_the_step_without_it(study_harness, monkeypatch):
@@ -66,3 +92,21 @@ def test_owner_sends_no_file_if_an_older_edition_permits_the_step_without_it(stu
     create_approver(study.north, "study")(intent)
     clock.second = LEASE_S + 1
     assert len(study.read(wait_max_s=60.0))
+
+
+def test_fetched_version_can_be_approved_again_after_a_withdrawal(study_harness):
+    study = create_shared_study(study_harness, UNSEALED_POLICY + EACH_VERSION)
+    officer = study.create_release_officer()
+    study.release(1)
+    record = json.loads(officer("approve", "released", "--yes", "--json"))["record"]
+    wait_until_truthy(study.institute.bridge.list_partner_assets)
+    study.read()
+
+    officer("withdraw", record)
+    with pytest.raises(comity.StepError, match=r"cannot be fetched.*`comity release approve"):
+        study.read()
+    assert [row["state"] for row in study.north.comity("release", "list")] == ["waiting"]
+
+    officer("approve", f"{NORTH}/released", "--to", study.institute.name, "--yes")
+    assert len(study.read())
+    assert study.north.comity("release", "list") == []

@@ -5,9 +5,13 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from comity.attestation.evaluation.evaluation_context import EvaluationContext
+from comity.attestation.evaluation.evaluator import list_valid_code_statements
+from comity.node.derived_state.signer_owners import was_reviewer_ignored
 from comity.protocol.bodies.execution import OutputPartition, PartitionGroup
 from comity.protocol.decision_inputs.code_reviews import REVIEWED
 from comity.protocol.decision_inputs.editions import Edition
+from comity.protocol.decision_inputs.record_dependencies import collect_request_dependencies
 from comity.protocol.serialization.identifiers import sha256
 from lineage_scenarios import copy_execution_records, obtain_permit
 from memory_coalition import (
@@ -161,3 +165,19 @@ def test_owner_policy_sees_only_its_authors_approval():
     assert not scenario.is_permitted()
     scenario.sign(INSTITUTE)
     assert scenario.is_permitted()
+
+
+@pytest.mark.parametrize(
+    ("issuers", "ignored"), [((), {INSTITUTE, BOARD}), ((BOARD, NORTH, INSTITUTE), set())]
+)
+def test_reports_can_tell_which_reviewers_were_ignored(issuers, ignored):
+    scenario = Scenario("code_review", issuers=issuers)
+    for member in (INSTITUTE, BOARD, NORTH):
+        scenario.sign(member)
+    tracked = scenario.decide()
+    record_set = scenario.coalition[INSTITUTE].record_set
+    records, _ = collect_request_dependencies(tracked.ask.body, tracked.intent, record_set.get)
+    context = EvaluationContext(record_set.get_governance(), tracked.intent, tracked.ask, records)
+    (code,) = list_valid_code_statements(context)
+    assert len(code.reviews) == 3
+    assert {r.record.member for r in code.reviews if was_reviewer_ignored(context, 0, r.chain)} == ignored
