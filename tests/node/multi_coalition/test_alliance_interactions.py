@@ -213,7 +213,7 @@ def test_every_owner_must_consent_to_transfer_and_to_copy_in_alliance(study_harn
         rows = north.carrier.comity("release", "list", "--coalition", "north")
         waiting = [(row["asset"], row["to"]) for row in rows if owner.name in row["who"]]
         assert waiting == [(*alliance.inputs, "institute.example")]
-        owner.comity("release", "approve", *alliance.inputs, "--to", "institute.example")
+        owner.comity("release", "approve", *alliance.inputs, "--to", "institute.example", "--accept-loss")
     wait_until_truthy(lambda: north.carrier.bridge.check_release(copy).allowed)
     north.members[1].comity("transition", "withdraw", transitions[0])
     (cause,) = wait_until_truthy(lambda: north.carrier.bridge.check_release(copy).causes)
