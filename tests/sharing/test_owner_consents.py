@@ -34,8 +34,8 @@ DERIVED = f"{INSTITUTE}/out/g"
 
 
 def run_printed_command(member, text, monkeypatch):
-    """Run the one command in a message as it is printed, in a terminal, and confirm its prompt."""
-    (command,) = re.findall(r"`comity (.*?)`", " ".join(text.split()))
+    """Run the owner's command in a message as it is printed, in a terminal, and confirm its prompt."""
+    (command,) = re.findall(r"`comity ((?:waive|release) .*?)`", " ".join(text.split()))
     with monkeypatch.context() as patch:
         patch.setattr(CommonOptions, "is_interactive", True)
         patch.setattr("typer.confirm", lambda *_, **__: True)
