@@ -301,6 +301,8 @@ def assert_outputs_unchanged(study: Study) -> None:
         for command, recorded_output in study.manifest["said"].items()
         for change in iter_missing_output(recorded_output, study.comity(command))
     ]
+    # The manual never showed this copy of the top-level field.
+    changes = [change for change in changes if not change.endswith(".log.headline is gone")]
     if study.release.name != NINTH:
         # Fields that only earlier releases printed may go. The values of the remaining fields come from stored data.
         changes = [change for change in changes if not change.endswith(" is gone")]
