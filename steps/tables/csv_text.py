@@ -78,10 +78,6 @@ def validate_text(open_bytes: Callable[[], BinaryIO], encoding: str) -> str:
             'Export the table as CSV, or set `encoding`, such as `encoding = "utf-16-le"`.',
             "encoding",
         )
-    if encoding and used != "utf-8" and _is_utf8_beyond_ascii(open_bytes):
-        raise FileFormatError(
-            f"The CSV file is encoded as UTF-8, not {encoding}.", "Remove the `encoding` setting.", "encoding"
-        )
     return used
 
 
@@ -95,11 +91,3 @@ def _count_lines(open_bytes: Callable[[], BinaryIO], encoding: str, valid_pieces
         return 1
     pieces, _ = decode_blocks(_iter_blocks(open_bytes), encoding)
     return 1 + sum(piece.count("\n") for piece in islice(pieces, valid_pieces))
-
-
-def _is_utf8_beyond_ascii(open_bytes: Callable[[], BinaryIO]) -> bool:
-    try:
-        pieces, used = decode_blocks(_iter_blocks(open_bytes))
-        return used == "utf-8" and sum(not piece.isascii() for piece in pieces) > 0
-    except UnicodeError:
-        return False

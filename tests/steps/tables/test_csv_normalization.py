@@ -341,11 +341,6 @@ def test_wrong_separator_setting_is_refused() -> None:
         normalize(PLAIN, separator=";")
 
 
-def test_wrong_encoding_setting_for_utf8_file_is_refused() -> None:
-    with pytest.raises(UnwritableError, match=r"is encoded as UTF-8.*Remove the `encoding` setting"):
-        normalize(PLAIN, encoding="cp1252")
-
-
 @pytest.mark.parametrize("text", ["7,61.5\n1,2\n", "site,2023,2024\nulm,1.5,2\n"])
 def test_header_setting_allows_numeric_column_names(text: str) -> None:
     with pytest.raises(UnwritableError, match="`header = 1`"):

@@ -120,7 +120,6 @@ def test_late_fault_is_refused_with_its_line_and_no_value(rest: str, line_ending
     [
         (ROWS.encode() + b"1,Zo\xeb,2\n", {}, True),
         (ROWS.encode() + b"1,Zo\xeb,2\n", {"encoding": "cp1252"}, False),
-        (ROWS.encode() + "1,Zoë,2\n".encode(), {"encoding": "cp1252"}, True),
         (ROWS.encode("utf-16"), {}, False),
         (codecs.BOM_UTF8 + ROWS.encode(), {}, False),
         (ROWS.encode() + b",,\nsparse,,\n", {}, False),
