@@ -15,8 +15,8 @@ from comity.protocol.errors import ConfigError
 from comity.steps.tables import csv_cells
 from comity.steps.tables.arrow import Table, parse_written_table
 from comity.steps.tables.csv_header import MISSING_VALUE_PATTERN, ExpectedColumns
-from comity.steps.tables.csv_normalization import NUMBER_PATTERNS, TOTALS_LABEL, normalize_csv
-from comity.steps.tables.formats import CsvSettings, FileFormatError, UnwritableError, build_unwritable_error
+from comity.steps.tables.csv_normalization import FOOTER_LABEL, NUMBER_PATTERNS, normalize_csv
+from comity.steps.tables.formats import CsvSettings, FileFormatError, UnwritableError
 from comity.steps.tables.pandas_types import pc
 
 _FORMAT_ADVICE: Final = (
@@ -68,9 +68,9 @@ def _parse_csv(data: bytes, settings: CsvSettings, expected: ExpectedColumns) ->
             raise
         return table
     table = parse_written_table(uniform, "csv")
-    if TOTALS_LABEL.fullmatch(str(table.column(0)[-1]) if table.num_rows else ""):
-        raise build_unwritable_error(
-            "not_a_table", "The last row contains totals, which would be counted twice. Delete that row."
+    if table.num_rows and FOOTER_LABEL.match(str(table.column(0)[-1]).strip()):
+        raise FileFormatError(
+            "The last row contains totals or a footnote, which would be counted as data.", "Delete that row."
         )
     if _uses_na_for_null(data, table):
         return parse_written_table(_BARE_NA.sub(rb"\1", uniform), "csv")

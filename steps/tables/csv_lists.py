@@ -62,7 +62,8 @@ def require_no_merged_rows(
                     raise FileFormatError(
                         f"A quoted cell on lines {cell_line} to {cell_line + len(texts) - 1} of the CSV file"
                         " contains text that looks like rows of the list, whose IDs would be lost.",
-                        f"Remove the stray quote on line {cell_line}. If the cell is a note, put it on one line.",
+                        f"If those lines are separate rows, remove the stray quote on line {cell_line}. If they"
+                        " are all one note, keep its quotes, and replace its line breaks with spaces.",
                     )
             cell_line += len(texts) - 1
 

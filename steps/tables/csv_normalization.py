@@ -46,8 +46,8 @@ from comity.steps.tables.formats import CsvSettings, FileFormatError, Unwritable
 SAMPLE_ROWS: Final = 100
 """The number of rows used to detect the separator and the header. The remaining rows must be consistent with them."""
 _SEPARATORS: Final = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "pipes"}
-_OTHER_SEPARATOR: Final = re.compile(r"[^\w\s\"'().#-]|[\t\x1c-\x1f]| +")
-"""Matches the characters that could be separating the cells."""
+_POSSIBLE_SEPARATOR: Final = re.compile(r"[^\w \"'().#-]| {1,2}")
+"""Matches the characters that could be separating the cells of a file that was read as one column."""
 THOUSANDS_SEPARATORS: Final = " \u00a0\u2009\u202f'\u2019"
 """Characters that are thousands separators in every locale, and never decimal separators."""
 _NUMBER: Final = r"^\s*(([+{1}]?\d+|[{1}]?{2})([{0}]\d+)?|([+{1}]?|\+{2})[{0}]\d+)([eE][+-]?\d+)?\s*$"
@@ -59,8 +59,11 @@ NUMBER_PATTERNS: Final = {
     for sign, other, minus in ((",", ".", rf"\-{UNICODE_MINUS}"), (".", ",", r"\-"))
 }
 """The number pattern for each decimal separator. It accepts `,5`, which SPSS writes for 0,5, but not `+49 221 478`."""
-TOTALS_LABEL: Final = re.compile(r"\s*((grand )?totals?|sum|summe|gesamt):?\s*", re.IGNORECASE)
-"""Matches the first cell of a spreadsheet's row of totals."""
+FOOTER_LABEL: Final = re.compile(
+    r"((grand )?totals?|sum|summe|gesamt):?$|(sources?|notes?|quelle|hinweis):|\*+ ?[a-z]|\u00a9",
+    re.IGNORECASE,
+)
+"""Matches the start of the totals or the footnote that a spreadsheet has below its data."""
 _CODE: Final = re.compile(r"\s*[0-9]+([. ][0-9]{3})+\s*", re.ASCII)
 """Matches a cell such as `100.200`, which is either a code or an integer with thousands separators."""
 _ANY_NUMBER: Final = re.compile("|".join(NUMBER_PATTERNS.values()))
@@ -384,69 +387,55 @@ def _detect_separator(file: _CsvFile, above: int, separator: str) -> _CsvFile:
 
 
 def _require_no_competing_separator(file: _CsvFile, above: int) -> None:
-    """Reject a file whose header suggests another separator, which may have lost only because of malformed rows."""
+    """Reject a file whose header and rows contain another separator, which may have lost only to malformed rows."""
     rows = file.sample_rows(above)
     names = rows[measure_row_fit(rows)[1].index(True)][1]
+    lines = ["".join(row) for _, row in rows]
     for mark in _SEPARATORS.keys() - {file.separator}:
-        count = "".join(names).count(mark)
-        is_in_most_rows = 2 * sum(mark in "".join(row) for _, row in rows) > len(rows)
-        # A column name may contain punctuation, but rarely a tab.
-        if is_in_most_rows and count >= (1 if mark == "\t" else len(names)):
+        # Names such as `weight, kg` above numbers with decimal commas are ordinary.
+        count_min = len(names) if mark == "," else 1
+        if "".join(names).count(mark) >= count_min and _is_in_most_lines(mark, lines):
             _raise_separator_error(file, above, mark, f'`separator = "{file.separator}"` if it is not')
 
 
 def _require_single_column(file: _CsvFile, above: int) -> None:
-    """Reject a file that no separator splits consistently, unless it really has only one column.
+    """Reject a file that no separator splits consistently, if its lines contain a possible separator.
 
     Otherwise, a malformed file would become a single column, and no rule would match the columns inside it.
     """
-    try:
-        lines = [row[0] for _, row in file.sample_rows(above)]
-    except FileFormatError:
-        # With the wrong separator, the first quoted cell looks malformed, so look for the error with the right one.
-        names = replace(file, is_strict=False).sample_rows(above)[0][1]
-        for mark in _SEPARATORS:
-            if len(names) == 1 and mark in names[0]:
-                replace(file, separator=mark).sample_rows(above)
-        raise
-    if not lines:
+    rows = [row for _, row in replace(file, is_strict=False, keeps_quotes=True).sample_rows(above)]
+    if not rows:
         return
-    marks = [mark for mark in _OTHER_SEPARATOR.findall(lines[0]) if _is_likely_separator(mark, lines)]
-    # The header may be below a title.
-    cells = [row[0] for _, row in replace(file, keeps_quotes=True).sample_rows(above)]
-    for mark in _SEPARATORS:
-        if 2 * sum(mark in cell and not cell.startswith('"') for cell in cells) > len(cells):
-            marks.insert(0, mark)
+    header = rows[0]
+    lines = ["" if row[0].startswith('"') else row[0] for row in rows]
+
+    # A usual separator counts in the first line, or in most lines, because the header may be below a title.
+    marks = [mark for mark in _SEPARATORS if mark in header[0] or _is_in_most_lines(mark, lines)]
+    if len(header) == 1:
+        for mark in _POSSIBLE_SEPARATOR.findall(header[0]):
+            # Words without digits, such as full names, are one cell.
+            if mark == " " and not re.search(r"\d", "".join(lines[1:2])):
+                continue
+            if not mark.isprintable() or _is_in_most_lines(mark, lines[1:]):
+                marks.append(mark[0])
     if marks:
         _raise_separator_error(file, above, marks[0], '`separator = ","` if the file has only one column')
 
 
-def _is_likely_separator(mark: str, lines: Sequence[str]) -> bool:
-    """Check whether a character, or a run of spaces, in the first of a file's lines appears to separate columns."""
-    if mark in _SEPARATORS or not mark.isprintable():
-        return True
-    if len(lines) == 1 or len(mark) > 1:
-        return len(lines) > 1
-    matching = sum(line.count(mark) == lines[0].count(mark) for line in lines)
-    if mark == " ":
-        # Treat two words as one cell.
-        return matching == len(lines) and any(map(str.isdigit, lines[1]))
-    return 2 * matching > len(lines)
+def _is_in_most_lines(mark: str, lines: Sequence[str]) -> bool:
+    return 2 * sum(mark in line for line in lines) > len(lines)
 
 
 def _raise_separator_error(file: _CsvFile, above: int, mark: str, alternative: str) -> NoReturn:
     """Raise an error for a file that seems to be separated by `mark`, reporting a malformed quote if there is one."""
-    problem = f"The fields in the CSV file appear to be separated by {mark[:1]!r}."
-    remedy = f"Set `separator = {json.dumps(mark)}`"
-    if len(mark) > 1:
-        remedy = "Use a single character between fields"
-    else:
-        try:
-            replace(file, separator=mark).sample_rows(above)
-        except FileFormatError as exc:
-            problem = f"{problem} {exc.problem}"
-            remedy = "Fix that line"
-    raise FileFormatError(problem, f"{remedy}, or set {alternative}.", "separator")
+    problem = f"The fields in the CSV file appear to be separated by {mark!r}."
+    remedy = f"Set `separator = {json.dumps(mark)}`, or set {alternative}."
+    try:
+        replace(file, separator=mark).sample_rows(above)
+    except FileFormatError as exc:
+        problem = f"{problem} {exc.problem}"
+        remedy = f"{exc.advice} Alternatively, set {alternative}."
+    raise FileFormatError(problem, remedy, "separator")
 
 
 def _serialize_canonical_csv(table: CsvLayout) -> bytes:

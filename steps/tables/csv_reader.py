@@ -20,7 +20,7 @@ from comity.steps.tables.batches import read_next_batch
 from comity.steps.tables.csv_cells import arrow_csv
 from comity.steps.tables.csv_header import NO_EXPECTED_COLUMNS, ExpectedColumns
 from comity.steps.tables.csv_normalization import (
-    TOTALS_LABEL,
+    FOOTER_LABEL,
     CsvLayout,
     detect_csv_layout,
     find_local_numbers,
@@ -81,15 +81,15 @@ def open_csv_reader(
 
 
 def _check_source(tables: Iterable[Table]) -> Iterator[Table]:
-    """Yield a source's tables, and refuse a last row of totals, which would include the rows that a filter removes."""
+    """Yield a source's tables, and refuse a footer. Its totals would include the rows that a filter removes."""
     last_row: list[str | None] = []
     for table in tables:
         if table.num_rows:
             last_row = [column[-1].as_py() for column in table.columns]
         yield table
-    if not all(last_row) and TOTALS_LABEL.fullmatch(last_row[0] or ""):
+    if not all(last_row) and FOOTER_LABEL.match((last_row[0] or "").strip()):
         raise FileFormatError(
-            "The last row of the CSV file contains totals.",
+            "The last row of the CSV file contains totals or a footnote.",
             "Delete that row. If it should be sent, fill in its empty cells.",
         )
 

@@ -131,7 +131,15 @@ def test_reads_common_csv_dialects_and_encodings(tmp_path: Path, text: str, enco
 
 
 @pytest.mark.parametrize(
-    "data", [b"", b"PAR1", b"a,b\nx,2\ny,3\nTotal,5\n", b"a;b\n1;1.234\n2;5\n", b"a,b\n1,2\n3,4\n5,6,7\n"]
+    "data",
+    [
+        b"",
+        b"PAR1",
+        b"a,b\nx,2\ny,3\nTotal,5\n",
+        b"a,b\nx,2\nSource: Office,\n",
+        b"a;b\n1;1.234\n2;5\n",
+        b"a,b\n1,2\n3,4\n5,6,7\n",
+    ],
 )
 def test_ambiguous_or_malformed_file_is_refused(tmp_path: Path, data: bytes) -> None:
     (tmp_path / "t.csv").write_bytes(data)

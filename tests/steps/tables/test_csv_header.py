@@ -65,10 +65,16 @@ def test_row_of_data_above_the_header_is_not_a_title() -> None:
         read_columns(f"1020,,west\n{TABLE}".replace(",,", ",c@example.org,"), ALLOWLIST)
 
 
-def test_last_row_of_totals_is_refused_unless_it_fills_every_column() -> None:
-    with pytest.raises(UnwritableError, match="totals"):
-        read_columns("id,region,amount\n1,north,5\nTotal,,5\n", ALLOWLIST)
-    assert read_columns("region,amount\nnorth,5\nTotal,5\n", ALLOWLIST)["region"] == ["north", "Total"]
+@pytest.mark.parametrize("footer", ["Total,,5", "Source: Office,,", "* provisional,,", "© 2024 Office,,"])
+def test_last_row_with_totals_or_a_footnote_is_refused(footer: str) -> None:
+    with pytest.raises(UnwritableError, match="totals or a footnote"):
+        read_columns(f"id,region,amount\n1,north,5\n{footer}\n", ALLOWLIST)
+
+
+@pytest.mark.parametrize("row", ["Total,5", "Sumatra,", "***42,"])
+def test_last_row_without_a_label_or_an_empty_cell_is_data(row: str) -> None:
+    regions = read_columns(f"region,amount\nnorth,5\n{row}\n", ALLOWLIST)["region"]
+    assert regions == ["north", row.partition(",")[0]]
 
 
 def test_allowlisted_names_confirm_a_header_that_has_years() -> None:
@@ -112,6 +118,15 @@ def test_list_with_rows_inside_a_cell_is_refused(
 def test_list_with_a_multi_line_note_is_read(note: str) -> None:
     assert read_columns(f'id,note\n1021,"{note}"\n1030,ok\n', LIST)["id"] == ["1021", "1030"]
     assert read_columns(f'note,id\n"{note}",1021\nok,1030\n', LIST)["id"] == ["1021", "1030"]
+
+
+def test_both_edits_suggested_for_rows_inside_a_cell_keep_every_id() -> None:
+    note = 'id,note\n1021,"moved to\n12, Main Street"\n1030,ok\n'
+    stray = 'id,note\n1021,"said stop\n1030,by phone 5"\n'
+    for text, edited in ((note, note.replace("to\n", "to ")), (stray, stray.replace('"', "", 1))):
+        with pytest.raises(UnwritableError, match=r"quote on line 2.*line breaks with spaces"):
+            read_columns(text, LIST)
+        assert read_columns(edited, LIST)["id"] == ["1021", "1030"]
 
 
 def test_randomly_damaged_list_is_refused_or_keeps_every_id() -> None:

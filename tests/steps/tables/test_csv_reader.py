@@ -229,6 +229,10 @@ def test_randomly_damaged_files_are_read_as_written_files_are(monkeypatch: pytes
             position = rng.choice([rng.randrange(len(text)), text.rfind("\n")])
             text = text[:position] + rng.choice(DAMAGE) + text[position + rng.randrange(2) :]
         streamed_result, file_result = read_both_ways(text.encode())
+        if "totals or a footnote" in streamed_result:
+            # In a file that a step wrote, a footer is data.
+            assert file_result[-1][0] == "* note", seed
+            continue
         assert streamed_result == file_result, seed
         refused += isinstance(streamed_result, str)
     assert 20 < refused < 180
