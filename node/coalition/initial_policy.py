@@ -45,15 +45,12 @@ from comity.node.coalition.source_classes import (
     to_policy_name,
 )
 from comity.node.coalition.special_categories import SPECIAL_CATEGORY_NAMES
+from comity.node.coalition.unclassified_columns import is_column_listed
 from comity.node.derived_state.export_entries import EXCEPTION, UNREVIEWED
 from comity.node.messages.commands import add_coalition_option
 from comity.node.node_dir.private_files import WORLD_READABLE, translate_os_errors, write_file
 from comity.protocol.bodies.governance import AssetRule, Policy
-from comity.protocol.decision_inputs.column_classes import (
-    WILDCARD,
-    compute_matching_keys,
-    compute_policy_column_key,
-)
+from comity.protocol.decision_inputs.column_classes import WILDCARD, compute_policy_column_key
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import matches_pattern
 from comity.protocol.serialization.name_escaping import (
@@ -227,7 +224,7 @@ class AssetProposal:
         """
         names = list(self.local_names)
         if not self.is_closed:
-            names += (name for name in self.exposed_columns if not _is_column_listed(name, listed_keys))
+            names += (name for name in self.exposed_columns if not is_column_listed(name, listed_keys))
             names += self.personal if self.downstream_exports else ()
         return list(dict.fromkeys(map(to_policy_name, names)))
 
@@ -341,17 +338,13 @@ def _is_named_by_package(table: ProjectAsset) -> bool:
     return bool(table.package) and not is_users_choice
 
 
-def _is_column_listed(column: str, listed_keys: frozenset[bytes]) -> bool:
-    return not listed_keys.isdisjoint(compute_matching_keys(escape_column_name(column)))
-
-
 def _find_unlisted_personal_names(proposals: Iterable[AssetProposal]) -> list[str]:
     """Return the names that look personal in any table, and that no default wildcard, such as `*email`, matches."""
     columns = set[str]()
     for proposal in proposals:
         columns.update(proposal.personal.keys() - proposal.local_names)
     return sorted(
-        {to_policy_name(column) for column in columns if not _is_column_listed(column, _WILDCARD_KEYS)}
+        {to_policy_name(column) for column in columns if not is_column_listed(column, _WILDCARD_KEYS)}
     )
 
 
@@ -475,7 +468,7 @@ def _trace_to_exports(proposals: Sequence[AssetProposal]) -> list[AssetProposal]
             for origin in nearest
             for name in origin.table.columns or origin.table.mentioned
             if name in origin.personal
-            or _is_column_listed(
+            or is_column_listed(
                 name, listed_keys if origin.has_known_columns else listed_keys - _WILDCARD_KEYS
             )
         )

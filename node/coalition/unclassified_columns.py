@@ -33,7 +33,7 @@ def _compute_column_key(name: str) -> bytes:
     return compute_column_key(escape_column_name(name))
 
 
-def _matches_keys(name: str, keys: set[bytes]) -> bool:
+def is_column_listed(name: str, keys: set[bytes] | frozenset[bytes]) -> bool:
     return not keys.isdisjoint(compute_matching_keys(escape_column_name(name)))
 
 
@@ -150,7 +150,7 @@ def find_dbt_classification_gaps(
             _compute_column_key(name)
             for name, source_columns in traced.sources.items()
             if (keys and ALL_COLUMNS in source_columns)
-            or any(_matches_keys(column, keys) for column in source_columns)
+            or any(is_column_listed(column, keys) for column in source_columns)
         }
         if listed:
             keys = {compute_column_key(column.name) for column in listed if column.column_class != PLAIN}
@@ -173,6 +173,8 @@ def find_dbt_classification_gaps(
             # The policy's global classes apply to the models that read a source.
             decided |= {compute_policy_column_key(column.name) for column in policy.column_classes}
         names = [
-            name for name in table.columns if name not in traced.classes and not _matches_keys(name, decided)
+            name
+            for name in table.columns
+            if name not in traced.classes and not is_column_listed(name, decided)
         ]
         yield from find_unclassified_columns(policy_classified, asset, names, {})

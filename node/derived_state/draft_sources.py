@@ -18,12 +18,13 @@ from comity.attestation.evaluation.inherited_classes import get_policy_column_cl
 from comity.attestation.state_machines.stricter_policies import find_restrictions_under_name
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import find_lost_origin, iter_cross_coalition_inputs
+from comity.node.derived_state.filter_lists import get_filter_list_names
 from comity.node.derived_state.intent_status import get_governance_at_time, get_intent_governance
 from comity.node.derived_state.versions import Version
 from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.decision_inputs.column_classes import compute_matching_keys
 from comity.protocol.decision_inputs.extracts import ORCHESTRATOR, build_extract_id
-from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS, REPLACEMENTS
+from comity.protocol.decision_inputs.value_obligations import REPLACEMENTS
 from comity.protocol.serialization.name_escaping import AssetName, escape_column_name, unescape_column_name
 from comity.protocol.serialization.verified import VerifiedRecord
 
@@ -89,8 +90,7 @@ def _iter_direct_sources(draft: DraftSource, intent: VerifiedRecord[Intent]) -> 
     )
     lineage = request.column_sources if request is not None else None
     state = draft.version.header.governance
-    filters = (term for term in (state.restrictions if state else ()) if term.code in LIST_FILTERS)
-    filter_lists = {str(term.parameters.get("list")) for term in filters}
+    filter_lists = set(get_filter_list_names(state.restrictions if state else ()))
     for located in _iter_inputs(core, draft.version):
         if located is None:
             yield None

@@ -46,12 +46,13 @@ def collect_applied_restrictions(core: CoalitionCore, versions: Iterable[AnyReco
     return restrictions
 
 
+def get_filter_list_names(obligations: Iterable[Obligation | CodedReason]) -> list[str]:
+    """Return the names of the opt-out and consent lists that the obligations filter by."""
+    return [str(each.parameters.get("list")) for each in obligations if each.code in LIST_FILTERS]
+
+
 def get_filter_list_ids(core: CoalitionCore, obligations: Iterable[Obligation | CodedReason]) -> set[str]:
-    return {
-        resolve_asset_id(core, str(obligation.parameters.get("list")))
-        for obligation in obligations
-        if obligation.code in LIST_FILTERS
-    }
+    return {resolve_asset_id(core, name) for name in get_filter_list_names(obligations)}
 
 
 def find_latest_list_records(

@@ -35,6 +35,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import list_effective_heads
 from comity.node.derived_state.assets import format_local_asset_name, require_governance, resolve_asset_id
 from comity.node.derived_state.automation_credentials import get_default_environment
+from comity.node.derived_state.filter_lists import get_filter_list_names
 from comity.node.derived_state.record_gaps import find_record_gaps
 from comity.node.derived_state.versions import list_records_across_coalitions
 from comity.node.store.head_names import build_head_name
@@ -42,7 +43,6 @@ from comity.node.store.queries import iter_heads_by_asset
 from comity.node.store.rows import Head
 from comity.protocol.bodies.execution import MaterializationRecord, Observation, Permit, VoteRequest
 from comity.protocol.bodies.governance import OwnerPolicy, Policy
-from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS
 from comity.protocol.pooling.records import Offer, is_site_response_asset
 from comity.protocol.serialization.name_escaping import AssetName
 from comity.protocol.serialization.verified import VerifiedRecord
@@ -359,11 +359,7 @@ def explain_changed_filter_list(
 
 def _get_applied_filter_lists(version: VersionRecord) -> set[str]:
     restrictions = version.header.governance.restrictions if version.header.governance is not None else ()
-    return {
-        str(obligation.parameters.get("list"))
-        for obligation in restrictions
-        if obligation.code in LIST_FILTERS
-    }
+    return set(get_filter_list_names(restrictions))
 
 
 def _get_extract_filter_lists(core: CoalitionCore, version: VersionRecord) -> set[str]:
@@ -380,11 +376,7 @@ def _get_extract_filter_lists(core: CoalitionCore, version: VersionRecord) -> se
     if permit is None:
         return set()
     obligations = (obligation for claim in permit.body.claims for obligation in claim.obligations)
-    return {
-        str(obligation.parameters.get("list"))
-        for obligation in obligations
-        if obligation.code in LIST_FILTERS
-    }
+    return set(get_filter_list_names(obligations))
 
 
 def _find_latest_version(

@@ -18,6 +18,7 @@ from comity.attestation.state_machines.invalidation import get_retraction_outcom
 from comity.node.client.stored_data_responses import GapEntry, StoredDataWarning
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import iter_cross_coalition_inputs, load_intent_state
+from comity.node.derived_state.filter_lists import get_filter_list_names
 from comity.node.derived_state.record_gaps import find_record_gaps
 from comity.node.derived_state.versions import Version, list_latest_versions
 from comity.node.views.column_facts import (
@@ -35,7 +36,6 @@ from comity.protocol.bodies.contradictions import VersionSlot, get_version_slot
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.decision_inputs.column_classes import fold_case
 from comity.protocol.decision_inputs.masked_columns import OLDER_ROWS_SUFFIX
-from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS
 from comity.protocol.serialization.name_escaping import AssetName, unescape_column_name
 
 PATH_COLUMNS_MAX: Final = 100
@@ -274,8 +274,7 @@ def _find_unread_filter_lists(
     for record in decided:
         body = record.version.body
         reads |= load_intent_state(record.core, body.intent).list_reads.get(body.asset, {})
-        filters = (term for term in record.permitted.claim.obligations if term.code in LIST_FILTERS)
-        names.update(str(term.parameters.get("list")) for term in filters)
+        names.update(get_filter_list_names(record.permitted.claim.obligations))
     lists = {asset for asset in inputs if names & {asset, AssetName.from_id(asset).path}}
     if decided[0].permitted.intent.run.is_adoption:
         return lists, set()

@@ -14,6 +14,7 @@ from difflib import get_close_matches
 from itertools import islice
 from typing import Any, Final
 
+from comity.libraries.phrases import format_first_items
 from comity.protocol.pooling.terms import Column, TableTerms
 from comity.steps.pooling.offered_files import read_offered_file
 from comity.steps.pooling.time_zones import (
@@ -296,8 +297,7 @@ def _suggest_code_mapping(column: Column, cells: Any, typed: Any, mapping: Mappi
 
 
 def _format_value_excerpt(values: list[str], shown: int = _SHOWN_VALUES) -> str:
-    more = f" and {len(values) - shown} more" if values[shown:] else ""
-    return ", ".join(repr(value[:60]) for value in values[:shown]) + more
+    return format_first_items([repr(value[:60]) for value in values], shown)
 
 
 def _cast_to_column_type(cells: Any, column: Column, zone: str = "") -> Any:

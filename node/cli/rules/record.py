@@ -20,6 +20,14 @@ if TYPE_CHECKING:
 
 app = create_command_group("record", "Submit and inspect signed records.")
 
+RecordArgument = Annotated[
+    str,
+    declare_argument(
+        "RECORD",
+        "A record file, or the ID of a record on the local node (a prefix of at least 6 characters is enough).",
+    ),
+]
+
 
 def deliver_and_report(
     signing: SigningContext,
@@ -56,14 +64,7 @@ def submit(
 @register_command(app, "show", "comity record show RECORD", "comity record show credential.bin")
 def show_record(
     at: CommonOptions,
-    named: Annotated[
-        str,
-        declare_argument(
-            "RECORD",
-            "A record file, or the ID of a record on the local node (a prefix of at least 6 characters is"
-            " enough).",
-        ),
-    ],
+    named: RecordArgument,
     out: Annotated[
         Path | None, declare_option("FILE", "Also write the raw record to this file.", "--out")
     ] = None,

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Annotated, Literal, TypeAlias
 
 from comity.libraries.phrases import format_count
-from comity.node.cli.rules.record import deliver_and_report
+from comity.node.cli.rules.record import RecordArgument, deliver_and_report
 from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.formatting import shorten_id
 from comity.node.cli.terminal.options import (
@@ -192,14 +192,7 @@ def endorse(
 @register_command(app, "withdraw", "comity reference withdraw RECORD")
 def withdraw_reference(
     at: SigningOptions,
-    named: Annotated[
-        str,
-        declare_argument(
-            "RECORD",
-            "A record file, or the ID of a record on the local node (a prefix of at least 6 characters is"
-            " enough).",
-        ),
-    ],
+    named: RecordArgument,
     out: OutOption = None,
 ) -> None:
     """Withdraw reference values or an endorsement, signing with your organization's key.

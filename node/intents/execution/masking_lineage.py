@@ -18,6 +18,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import get_crossing_slots, iter_cross_coalition_inputs, list_linked_intents
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
 from comity.node.derived_state.class_obligations import add_column_keys_to_obligations
+from comity.node.derived_state.filter_lists import get_filter_list_names
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, Permit, Start
 from comity.protocol.bodies.outcome import Obligation
 from comity.protocol.decision_inputs.execution_modes import ISOLATED_ENVIRONMENTS
@@ -300,11 +301,7 @@ class MaskingTracer:
 
         Filter lists used by the obligations are skipped, because they contribute no values to the output.
         """
-        lists = [
-            str(obligation.parameters.get("list"))
-            for obligation in obligations
-            if obligation.code in LIST_FILTERS
-        ]
+        lists = get_filter_list_names(obligations)
         tables: list[TracedInput] = []
         for coalition, version in input_versions:
             if any(resolve_asset_id(coalition, name) == version.body.asset for name in lists):
@@ -404,11 +401,7 @@ class MaskingTracer:
 
         The agent could observe which pseudonyms its list removes, and so reidentify the people behind them.
         """
-        names = [
-            str(obligation.parameters.get("list"))
-            for obligation in obligations
-            if obligation.code in LIST_FILTERS
-        ]
+        names = get_filter_list_names(obligations)
         codes = {obligation.code for obligation in obligations} | {
             replaced.code for replaced in table.replaced
         }

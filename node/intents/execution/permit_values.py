@@ -18,6 +18,7 @@ from comity.node.client.step_schemas import StepResponse
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import list_linked_intents
 from comity.node.derived_state.assets import require_governance, resolve_asset_id
+from comity.node.derived_state.filter_lists import get_filter_list_names
 from comity.node.derived_state.step_responses import PERMITTED_OUTCOMES
 from comity.node.intents.deciding import decisions
 from comity.node.intents.drafting.filter_lists import (
@@ -33,7 +34,6 @@ from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.bodies.execution import Intent
 from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.decision_inputs.value_obligations import (
-    LIST_FILTERS,
     OWN,
     PSEUDONYM,
     SHARED,
@@ -165,9 +165,7 @@ def build_permit_values(
 def _list_filter_names(response: StepResponse) -> list[str]:
     names: set[str] = set()
     for output in response.outputs:
-        names.update(
-            str(each.parameters.get("list")) for each in output.obligations if each.code in LIST_FILTERS
-        )
+        names.update(get_filter_list_names(output.obligations))
     return sorted(names)
 
 

@@ -22,11 +22,12 @@ from comity.node.client.launch_schemas import (
     LaunchRequest,
     LaunchStepSpec,
 )
-from comity.node.client.problems import RequestRefusedError, format_clause
+from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import CodedReason, StepRequest, StepResponse
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.evidence import has_device_evidence
 from comity.node.derived_state.step_responses import PENDING_OUTCOMES, PERMITTED_OUTCOMES, UNGOVERNED_RESPONSE
+from comity.node.derived_state.unconfirmed_restore import convert_error_to_cause
 from comity.node.intents.deciding.decisions import resolve_step_decision, submit_step
 from comity.node.intents.deciding.explanations import explain_step
 from comity.node.intents.drafting.coalition_drafts import (
@@ -234,7 +235,7 @@ def submit_launched_step(
         )
         return replace(refusal, causes=[*refusal.causes, cause])
     except RequestRefusedError as exc:
-        cause = _convert_error_to_cause(exc)
+        cause = convert_error_to_cause(exc)
         if exc.code in RETRYABLE_CODES:
             return StepResponse(intent="", outcome="defer", causes=[cause], needs=[cause])
         return StepResponse(intent="", outcome="refuse", causes=[cause])
@@ -275,7 +276,7 @@ def explain_launched_step(
     except RequestRefusedError as exc:
         return ExplainResponse(
             outcome="defer" if exc.code in RETRYABLE_CODES else "refuse",
-            causes=[_convert_error_to_cause(exc)],
+            causes=[convert_error_to_cause(exc)],
         )
 
 
@@ -312,7 +313,3 @@ def get_run_status(core: CoalitionCore, run: str, without_quorum: Collection[str
         return HeldRunStatus(run, "unknown")
     is_pending = any(response.outcome in PENDING_OUTCOMES for response in steps.values())
     return HeldRunStatus(run, "waits" if is_pending else "decided", steps)
-
-
-def _convert_error_to_cause(exc: RequestRefusedError) -> CodedReason:
-    return CodedReason(exc.code, message=format_clause(exc.message, exc.hint))

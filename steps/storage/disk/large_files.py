@@ -6,6 +6,7 @@ import contextlib
 import hashlib
 import io
 import os
+import shutil
 import stat
 from collections import deque
 from collections.abc import Callable
@@ -131,9 +132,7 @@ def create_copy_writer(source: OpenFile) -> ContentWriter:
     """Return a function that copies the contents of `source`, in chunks, to another open file."""
 
     def write_copy(file: BinaryIO) -> None:
-        view = source.open_view()
-        while chunk := view.read(READ_CHUNK_BYTES):
-            file.write(chunk)
+        shutil.copyfileobj(source.open_view(), file, READ_CHUNK_BYTES)
 
     return write_copy
 
