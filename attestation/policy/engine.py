@@ -25,7 +25,6 @@ from comity.attestation.policy.exports import get_export_settings
 from comity.attestation.policy.nesting_guard import (
     EngineError,
     call_engine,
-    mark_thread_as_deep_stack,
     run_on_deep_stack,
 )
 from comity.attestation.policy.obligation_columns import attach_obligation_columns
@@ -68,7 +67,6 @@ __all__ = [
     "PolicyRequest",
     "evaluate_rules",
     "expand_class_ancestors",
-    "mark_thread_as_deep_stack",
 ]
 
 _cedarpy: Any = cedarpy

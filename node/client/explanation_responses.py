@@ -175,7 +175,7 @@ class ExplainedIntent(TypedDict):
 
     intent: IntentDetails
     """The intent."""
-    adoption: NotRequired[bool]
+    adoption: bool
     """Whether the intent comes from `comity adopt`, which records existing data instead of writing it."""
     decision: ExplainedDecision | None
     """The decision that was requested or that the version was created under, or otherwise the latest decision. Null if

@@ -293,7 +293,7 @@ class CredentialEntry(CredentialTerms, CredentialState):
     """The ID of the credential that this one was delegated from. Empty for the first in a chain."""
     classes_unknown: list[str]
     """Classes that the coalition does not define."""
-    certifications: NotRequired[list[CertificationEntry]]
+    certifications: list[CertificationEntry]
     """Other members' certifications of the credential that this node has, unless they are expired or revoked."""
 
 

@@ -340,12 +340,12 @@ class IntentDetails(IntentSummary, IntentVotesAndDeclines, OwnIntentFields):
     """Whether the intent can still be decided."""
     stopped: bool
     """Whether the intent was permitted but work can no longer start."""
-    lapsed: NotRequired[bool]
+    lapsed: bool
     """Whether the unused permit lapsed early, for example because the rules changed. The step then requests a new vote.
     """
     replaced_by: str
     """The ID of the intent that the same run submitted to replace this one. Empty if this node knows of none."""
-    served_elsewhere: NotRequired[bool]
+    served_elsewhere: bool
     """Whether an agent's intent was withdrawn because its query was served under another permit."""
     outdated: bool
     """Whether an input has a newer version and no work is known to have started. A new run submits a new intent."""

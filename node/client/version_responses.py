@@ -546,7 +546,7 @@ class PartnerCopy(TypedDict):
     """The SPIFFE IDs of the people who approved this version. Approvals that cover all versions are not listed."""
     fetched: bool
     """True if the member fetched the table from the writer's node, or false if the writer made the copy."""
-    sealed: NotRequired[bool]
+    sealed: bool
     """True if the version was written encrypted, so that the member can read it only with a key listed in `keys`."""
     basis: str
     """`observed` if your node recorded the copy, or `stated` if a partner did."""

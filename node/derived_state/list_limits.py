@@ -13,8 +13,6 @@ from comity.node.derived_state.list_settings import (
 from comity.protocol.bodies.governance import OwnerPolicy
 from comity.protocol.decision_inputs.value_obligations import WITHOUT_LISTED
 
-__all__ = ["ListLimits", "find_list_limits"]
-
 
 def find_list_limits(core: CoalitionCore, asset_id: str) -> ListLimits:
     """Return the strictest limits for a list across the node's active coalitions and their policies.

@@ -95,14 +95,12 @@ def _format_class_remedy(data_class: str) -> str:
     )
 
 
-def trace_query_sources(
-    engine: Engine, sql: str, find_known_columns: Callable[[str], list[str] | None] = lambda _: None
-) -> SqlSources:
+def trace_query_sources(engine: Engine, sql: str) -> SqlSources:
     """Return the source columns of each column of a query. The engine supplies column names but reads no rows."""
 
     @cache
     def list_table_columns(_: tuple[str, ...], table: str) -> list[str]:
-        return find_known_columns(table) or list(engine.get_column_types(table))
+        return list(engine.get_column_types(table))
 
     return trace_column_sources(
         sql, engine.parser, list_table_columns, list(engine.get_column_types(f"({sql}\n)"))

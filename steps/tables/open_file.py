@@ -59,11 +59,11 @@ class OpenFile:
 
 
 class FileView(io.RawIOBase):
-    """A binary stream over an `OpenFile` that has its own read position, and ends after `size` bytes."""
+    """A binary stream over an `OpenFile` that has its own read position."""
 
-    def __init__(self, file: OpenFile, size: int | None = None) -> None:
+    def __init__(self, file: OpenFile) -> None:
         self._file = file
-        self._size = file.size if size is None else size
+        self._size = file.size
         self._position = 0
 
     def readable(self) -> bool:

@@ -21,7 +21,6 @@ from comity.steps.storage.disk import sealed_files
 from comity.steps.storage.disk.sealed_files import (
     CHUNK_BYTES,
     create_sealing_writer,
-    decrypt_chunks,
     parse_sealed_file,
 )
 from comity.steps.storage.interfaces import FileError
@@ -47,6 +46,12 @@ def seal_bytes(data: bytes) -> bytes:
     return file.getvalue()
 
 
+def decrypt_chunks(chunks: list[bytes], key: bytes, context: bytes, size: int) -> bytes:
+    plaintext = io.BytesIO()
+    sealed_files._stream_plaintext(PATH, chunks, plaintext, key, context, size)
+    return plaintext.getvalue()
+
+
 def test_chunked_decryption_matches_wycheproof_vectors():
     if not (vectors_path := os.environ.get("COMITY_SEALING_VECTORS")):
         pytest.skip("COMITY_SEALING_VECTORS names no file")
@@ -59,12 +64,12 @@ def test_chunked_decryption_matches_wycheproof_vectors():
         context = bytes.fromhex(case["ctx"])
         if case["result"] == "valid":
             assert (
-                hashlib.sha512(decrypt_chunks(PATH, [data], key, context, len(data)).data).hexdigest()
+                hashlib.sha512(decrypt_chunks([data], key, context, len(data))).hexdigest()
                 == case["msgSha512"]
             )
         else:
             with pytest.raises(FileError):
-                decrypt_chunks(PATH, [data], key, context, len(data))
+                decrypt_chunks([data], key, context, len(data))
 
 
 def encrypt_chunks(data: bytes, salt: bytes) -> list[bytes]:
@@ -84,9 +89,9 @@ def encrypt_chunks(data: bytes, salt: bytes) -> list[bytes]:
 def test_chunks_decrypt_only_when_complete_and_in_order(order):
     data = Random(1).randbytes(2 * CHUNK)
     parts = encrypt_chunks(data, bytes(24))
-    assert decrypt_chunks(PATH, parts, KEY, HEADING.to_bytes(), len(data)).data == data
+    assert decrypt_chunks(parts, KEY, HEADING.to_bytes(), len(data)) == data
     with pytest.raises(FileError, match="truncated or modified"):
-        decrypt_chunks(PATH, [parts[int(number)] for number in order], KEY, HEADING.to_bytes(), 4 * CHUNK)
+        decrypt_chunks([parts[int(number)] for number in order], KEY, HEADING.to_bytes(), 4 * CHUNK)
 
 
 def test_golden_sealed_file_still_decrypts():

@@ -17,9 +17,13 @@ from comity.attestation.policy.engine import (
     PolicyFault,
     PolicyRequest,
     evaluate_rules,
-    mark_thread_as_deep_stack,
 )
-from comity.attestation.policy.nesting_guard import TEXT_BYTES_MAX, run_on_deep_stack, split_rule_statements
+from comity.attestation.policy.nesting_guard import (
+    TEXT_BYTES_MAX,
+    mark_thread_as_deep_stack,
+    run_on_deep_stack,
+    split_rule_statements,
+)
 from comity.attestation.policy.rules import compile_rules
 from comity.protocol.errors import DecodeError
 from comity.protocol.serialization.encoding import encode

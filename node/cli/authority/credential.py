@@ -387,9 +387,7 @@ def get_state_label(state: str) -> str:
 
 
 def _format_classes(row: CredentialEntry) -> str:
-    certified = {
-        f"{c['authority_class']} (by {c['member']})" for c in row.get("certifications", ()) if c["counts"]
-    }
+    certified = {f"{c['authority_class']} (by {c['member']})" for c in row["certifications"] if c["counts"]}
     return " ".join((*row["classes"], *sorted(certified)))
 
 

@@ -72,7 +72,7 @@ def certify(
             f"  Its credential {other['credential'][:16]} is still certified, and must be revoked separately."
             for other in signing.create_reader_client().list_credentials()
             if other["subject"] == entry["subject"]
-            and any(c["authority_class"] == authority_class for c in other.get("certifications", ()))
+            and any(c["authority_class"] == authority_class for c in other["certifications"])
         ]
     else:
         coalition = signing.create_reader_client().get_coalition()

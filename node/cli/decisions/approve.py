@@ -99,7 +99,7 @@ def approve(
         return
     signed_intent = signing.load_record(intent_id)
     details = build_intent_for_display(signing.create_reader_client().get_intent(intent_id), signed_intent)
-    if newer := details.get("replaced_by"):
+    if newer := details["replaced_by"]:
         raise ConfigError(
             f"Nothing was signed. Intent {intent_id[:16]} was replaced because its run submitted a new"
             f" request. Rerun this command with the new intent ID: {newer}"
@@ -202,7 +202,7 @@ def _explain_ineffective_approval(signing: SigningContext, intent_id: str, appro
     """Return why a new approval has no effect according to the local node, or an empty string if it is effective."""
     details = signing.create_reader_client().get_intent(intent_id)
     # The run may have submitted a new intent while the approver was reading this one.
-    if newer := details.get("replaced_by"):
+    if newer := details["replaced_by"]:
         return f"the request has been replaced by intent {newer}"
     if details["standing"] == "withdrawn":
         return "the request was withdrawn"

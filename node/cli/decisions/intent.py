@@ -274,7 +274,7 @@ def list_intents(at: ListOptions) -> None:
 
 
 def _format_missing_start(intent: IntentSummary, own_member: str) -> str:
-    if intent["standing"] != "permitted" or intent.get("has_started", True):
+    if intent["standing"] != "permitted" or intent["has_started"]:
         return ""
     return ", not started" if intent["member"] == own_member else ", start unknown"
 

@@ -99,7 +99,7 @@ def _format_truncated_assets(
 
 def format_intent_status(row: IntentSummary) -> str:
     """Format an intent's status for a list, adding this organization's vote if it is a partner's undecided intent."""
-    vote = row.get("own_vote", "")
+    vote = row["own_vote"]
     return f"{row['standing']}, voted {vote}" if row["standing"] == "seen" and vote else str(row["standing"])
 
 
@@ -215,7 +215,7 @@ def get_declared_columns(intent: Any, output: PermittedPart) -> list[str]:
 def describe_intent_status(intent: IntentDetails) -> str:
     from comity.node.messages.reason_text import STATUS_DESCRIPTIONS
 
-    if intent.get("served_elsewhere"):
+    if intent["served_elsewhere"]:
         return "the query was served under another permit; `comity agent show` lists what the agent received"
     return STATUS_DESCRIPTIONS.get("stopped" if is_start_blocked(intent) else intent["standing"], "")
 
@@ -227,7 +227,7 @@ def print_intent(out: Console, intent: IntentDetails) -> None:
         f"Intent {intent['intent']} from {intent['member']}: {intent['standing']}"
         + (f" ({meaning})" if meaning else "")
     )
-    if newer := intent.get("replaced_by"):
+    if newer := intent["replaced_by"]:
         out.print(f"  replaced by intent {newer}, because the run submitted a new request")
     elif intent.get("outdated"):
         out.print("  outdated: an input has a newer version, which this request does not cover")
@@ -246,11 +246,11 @@ def print_intent(out: Console, intent: IntentDetails) -> None:
     _print_agent_sql(out, intent)
     for group in intent["body"]["classes"]:
         _print_requested_output(out, group, intent)
-    for member, vote in intent.get("votes", {}).items():
+    for member, vote in intent["votes"].items():
         out.print(f"  {member}: {vote}")
-    for cause in intent.get("causes", ()):
+    for cause in intent["causes"]:
         out.print(f"  {get_intent_cause_label(cause, is_open=intent['open'])} {format_reason(cause)}")
-    for need in intent.get("needs", ()):
+    for need in intent["needs"]:
         out.print(f"  needs {format_reason(need)}")
     for name in ("permit", "refusal"):
         if intent.get(name):
@@ -451,4 +451,4 @@ def print_waiting_intents(out: Console, rows: list[WaitingIntent], member: str) 
 
 def is_start_blocked(intent: IntentDetails) -> bool:
     """Check whether an intent was permitted, but the node would now refuse to let its work start."""
-    return bool(intent.get("stopped") or intent.get("lapsed"))
+    return intent["stopped"] or intent["lapsed"]

@@ -268,11 +268,11 @@ def _collect_code_explanations(explanation: WhyResponse) -> Iterable[tuple[str, 
         intent = request["intent"]
         codes |= {term["code"] for row in request["work"] for term in row["discarded"]}
         votes = request["decision"]["votes"] if request["decision"] is not None else []
-        codes |= {term["code"] for term in (*intent.get("causes", ()), *intent.get("needs", ()))}
+        codes |= {term["code"] for term in (*intent["causes"], *intent["needs"])}
         codes |= {
             cause["code"] for execution_mode in intent.get("ways", ()) for cause in execution_mode["causes"]
         }
-        codes |= {vote for vote in intent.get("votes", {}).values() if vote not in VOTE_VALUES}
+        codes |= {vote for vote in intent["votes"].values() if vote not in VOTE_VALUES}
         for vote in votes:
             for group in vote["classes"]:
                 codes |= {term["code"] for term in (*group["causes"], *group["needs"], *group["obligations"])}
@@ -297,7 +297,7 @@ def _print_explanation(
     """
     # A single coalition cannot determine why a column is missing.
     if (summary := format_summary_line([explanation])) != headline and not (
-        headline and explanation.get("column")
+        headline and explanation["column"]
     ):
         out.print(summary)
     printed = [] if printed is None else printed
@@ -317,7 +317,7 @@ def _print_explanation(
             if relevant and not full
             else [narrow_intent_to_asset(request, explanation["name"]) for request in requests]
         )
-        if explanation.get("column") and relevant and not explanation["observed"]:
+        if explanation["column"] and relevant and not explanation["observed"]:
             _print_column_details(out, explanation, relevant[-1])
         _print_asset_status(out, explanation, full=full)
     elif full and explanation["what"] == "run":
@@ -414,10 +414,10 @@ def _print_asset_status(out: Console, explanation: WhyResponse, *, full: bool) -
             out.print(f"  {line}")
     for mark in explanation["marks"]:
         out.print(f"  {'outdated' if mark['kind'] == 'epoch' else 'tainted'}: {mark['message']}")
-    for cause in explanation.get("unvouched", ()):
+    for cause in explanation["unvouched"]:
         out.print(f"  no voucher, because {cause['message']} [{cause['code']}]")
     if explanation["wrong"] is None:
-        for cause in explanation.get("barred", ()):
+        for cause in explanation["barred"]:
             out.print(f"  steps cannot read this version, because {cause['message']} [{cause['code']}]")
     _print_invalid_version(out, explanation)
     if full_names := explanation.get("full_names"):
@@ -597,12 +597,12 @@ def _print_intent_explanation(
         f"  by {intent['requester']}, in run {quote_if_needed(intent['run'])}{step}, {format_time(intent['at'])}"
     )
     print_facts(out, request.get("export_facts", []))
-    if newer := intent.get("replaced_by"):
+    if newer := intent["replaced_by"]:
         out.print(f"  replaced by intent {shorten_id(newer)}, because the run submitted a new request")
     _print_code_change(out, request)
     if full or intent.get("way", "staged") != "staged":
         print_execution_modes(out, intent)
-    _print_code_statements(out, request.get("statements", {}))
+    _print_code_statements(out, request["statements"])
     for sentence in dict.fromkeys(map(describe_voucher, request.get("vouched", ()))):
         out.print(f"  {sentence}")
     _print_approvals(out, intent["approvals"])
@@ -626,7 +626,7 @@ def _print_intent_explanation(
         print_decision_details(
             out, decision, intent, decision["quorum"], has_failed=has_failed, full=full, written=written
         )
-    if (decision is None or status in OPEN_STATUSES) and not intent.get("served_elsewhere"):
+    if (decision is None or status in OPEN_STATUSES) and not intent["served_elsewhere"]:
         _print_undecided_intent(out, intent)
     _print_evidence(out, intent, full=full)
     _print_work_records(out, request, explanation, full=full)
@@ -684,7 +684,7 @@ def describe_permit_usage(request: ExplainedIntent, now: int) -> str:
     The clause says that the outputs were written, that work started, that the permit expired, or that it is still
     unused. `now` is the current time as a Unix timestamp.
     """
-    is_adoption = request.get("adoption")
+    is_adoption = request["adoption"]
     for kind, done in (("actuation", "adopted" if is_adoption else "written"), ("start", "started")):
         # Outputs that were staged but not committed don't count as written.
         rows = [row for row in request["work"] if row["kind"] == kind and row["state"] != "staged"]
@@ -731,16 +731,16 @@ def _print_undecided_intent(out: Console, intent: IntentDetails) -> None:
             " the device specified by COMITY_ATTESTER"
         )
     if not is_awaiting_vote_request:
-        for member, vote in intent.get("votes", {}).items():
+        for member, vote in intent["votes"].items():
             if vote in VOTE_VALUES:
                 out.print(f"  {member}: {vote}")
                 continue
             print_reason(out, f"{member} did not vote:", {"code": vote}, "", ("decline",), intent)
-    for cause in intent.get("causes", ()):
+    for cause in intent["causes"]:
         print_reason(
             out, get_intent_cause_label(cause, is_open=intent["open"]), cause, "", ("cause", "node"), intent
         )
-    for need in intent.get("needs", ()):
+    for need in intent["needs"]:
         print_reason(
             out, "missing:" if intent["open"] else "was missing:", need, "", ("need", "node"), intent
         )
@@ -754,7 +754,7 @@ def _print_evidence(out: Console, intent: IntentDetails, *, full: bool) -> None:
     If `full` is false, the evidence is printed only if it comes from hardware, has too low a tier, or isn't fresh
     enough.
     """
-    codes = {term["code"] for term in (*intent.get("needs", ()), *intent.get("causes", ()))}
+    codes = {term["code"] for term in (*intent["needs"], *intent["causes"])}
     is_insufficient = bool(codes & {"tier", "fresh", "trust_slope"})
     if is_insufficient and not intent["evidence"]:
         out.print(
@@ -859,7 +859,7 @@ def _print_missing_work_notes(
     out: Console, request: ExplainedIntent, explanation: WhyResponse, *, has_failed: bool
 ) -> None:
     """Print a note if a permit has no recorded start, or if started work has no recorded result."""
-    if request.get("adoption"):
+    if request["adoption"]:
         # No step will run under this permit, and the summary line already reports the skipped assets.
         return
     if _has_unfinished_work(request) and not is_start_blocked(request["intent"]):

@@ -233,7 +233,7 @@ def summarize_asset(explanation: WhyResponse, *, use_current_version: bool = Fal
     notes = [*summary.notes, *_list_latest_version_notes(explanation, summary.state)]
     if is_outdated(explanation):
         notes.append(STRICTER_POLICY_NOTE)
-    if explanation.get("unvouched"):
+    if explanation["unvouched"]:
         notes.append("The asset has no valid voucher.")
     if (
         explanation["actuation"]
@@ -263,7 +263,7 @@ def _list_latest_version_notes(explanation: WhyResponse, state: AssetState) -> l
     only repeat this status are omitted.
     """
     invalid_version = explanation["wrong"]
-    is_barred = bool(explanation.get("barred"))
+    is_barred = bool(explanation["barred"])
     is_earlier = (
         bool(explanation["actuation"]) and state < AssetState.TAINTED and state is not AssetState.INVALIDATED
     )
@@ -324,9 +324,7 @@ def select_relevant_intents(explanation: WhyResponse) -> list[ExplainedIntent]:
     ]
     if source_requests:
         # An adoption that skipped the asset has left the current version in place.
-        later = [
-            row for row in later if not (row.get("adoption") and row["intent"]["standing"] == "permitted")
-        ]
+        later = [row for row in later if not (row["adoption"] and row["intent"]["standing"] == "permitted")]
     # A partner's request for an asset that it may not write says nothing about the asset's state.
     writer_requests = [request for request in later if asset.startswith(f"{request['intent']['member']}/")]
     later = sorted(writer_requests or ([] if source_requests else later), key=_get_recency_key)
@@ -335,7 +333,7 @@ def select_relevant_intents(explanation: WhyResponse) -> list[ExplainedIntent]:
 
 def _get_recency_key(request: ExplainedIntent) -> tuple[int, ...]:
     intent = request["intent"]
-    copies = request.get("column_copies", ())
+    copies = request["column_copies"]
     return (
         intent["at"],
         len(copies),
@@ -458,9 +456,9 @@ def _summarize_requested_asset(
     label = _format_asset_label(explanation, intent, asset, version)
     summary = AssetSummary(asset, label, AssetState.REFUSED, intent["at"], intent["run"], intent["step"])
     generations = (
-        number for row in intent["assets"] if row["asset"] == asset for number in row.get("generations", ())
+        number for row in intent["assets"] if row["asset"] == asset for number in row["generations"]
     )
-    copies = (copy for copy in request.get("column_copies", ()) if copy["asset"] == asset)
+    copies = (copy for copy in request["column_copies"] if copy["asset"] == asset)
     sentences = tuple(
         (name, f"{copy['message']}.") for copy in copies for name in (copy["column"], copy["source"])
     )
@@ -468,9 +466,9 @@ def _summarize_requested_asset(
         summary,
         generation=max(generations, default=0),
         copies=sentences,
-        is_adoption=request.get("adoption", False),
+        is_adoption=request["adoption"],
     )
-    if intent.get("served_elsewhere"):
+    if intent["served_elsewhere"]:
         return replace(summary, state=AssetState.SERVED_ELSEWHERE)
     if version is None and intent["standing"] in _UNDECIDED_STATES:
         causes = [_format_reason(cause) for cause in intent["causes"] if cause["mode"] != "restrict"]
@@ -640,7 +638,7 @@ def _iter_permit_effects(
             reasons = _list_obligation_reasons(request, causes, obligation, name)
             if not stored_names or name.casefold() in stored_names:
                 yield PermitEffect(REPLACEMENT_LABELS[obligation["code"]], name, reasons)
-            elif name not in (*dropped, *(copy["source"] for copy in request.get("column_copies", ()))):
+            elif name not in (*dropped, *(copy["source"] for copy in request["column_copies"])):
                 yield PermitEffect(f"with no column named {quote_if_needed(name)} to mask", "", reasons)
 
 
@@ -657,7 +655,7 @@ def _list_obligation_reasons(
         requiring_rules = [
             rule for rule in requiring_rules if rule["parameters"].get("class") == column_class
         ]
-    sources = [copy["source"] for copy in request.get("column_copies", ()) if copy["column"] == column]
+    sources = [copy["source"] for copy in request["column_copies"] if copy["column"] == column]
     mentioning_column = [
         rule
         for rule in requiring_rules

@@ -94,7 +94,7 @@ def status(
 
     def print_result(out: Console) -> None:
         _print_node_status(out, node_status)
-        for coalition in node_status.get("coalitions_out", ()):
+        for coalition in node_status["coalitions_out"]:
             out.print(f"Coalition {coalition['name']} is unavailable: {coalition['problem']}")
         if until is not None and timed_out:
             _print_timeout_advice(out, node_status, until)

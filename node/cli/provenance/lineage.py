@@ -280,7 +280,7 @@ def _print_version_details(out: Console, version: LineageVersion, indent: str) -
 
 
 def _print_version_problems(out: Console, version: LineageVersion, indent: str) -> None:
-    if version.get("against"):
+    if version["against"]:
         out.print(
             f"{indent}{format_version_state(version['state'])}: must not be used ({', '.join(version['against'])})"
         )
@@ -300,7 +300,7 @@ def _print_distant_versions(out: Console, distant_versions: list[LineageVersion]
         by_asset.setdefault(version["asset"], []).append(version["made_at"])
     for asset, times in sorted(by_asset.items()):
         out.print(f"  {asset}: {len(times)}, written {format_time(min(times))} to {format_time(max(times))}")
-    problem_versions = [row for row in distant_versions if row.get("against") or row.get("marks")]
+    problem_versions = [row for row in distant_versions if row["against"] or row["marks"]]
     for version in problem_versions[:PROBLEM_VERSIONS_MAX]:
         out.print(f"  {version['asset']}  {shorten_id(version['actuation'])}")
         _print_version_problems(out, version, "    ")

@@ -116,29 +116,29 @@ def _print_uses(out: Console, uses: AssetUses, own_member: str) -> None:
             " received a partner's result."
         )
     _print_partner_copies(out, uses, own_member)
-    for delivery in uses.get("onward", ()):
+    for delivery in uses["onward"]:
         out.print(
             f"{delivery['member']} forwarded derived data to {RECIPIENT_LABELS.get(delivery['to'], delivery['to'])}:"
             f" {format_count(delivery['versions'], 'version')} of"
             f" {format_asset_partition(delivery['asset'], '')}, most recently"
             f" at {format_time(delivery['last'])}{_format_basis(delivery)}."
         )
-    for upload in uses.get("deliveries", ()):
+    for upload in uses["deliveries"]:
         out.print(
             f"Delivered {format_count(upload['versions'], 'version')} to {upload['to'] or 'an unknown destination'},"
             f" most recently at {format_time(upload['last'])}{_format_basis(upload)}."
         )
-    if uses.get("deliveries_more"):
+    if uses["deliveries_more"]:
         out.print(f"{uses['deliveries_more']} older destinations are not shown.")
-    for view in uses.get("looks", ()):
+    for view in uses["looks"]:
         who = _format_subject(view["who"], own_member)
         viewed_slot = format_asset_partition(uses["asset"], view["partition"])
         out.print(
             f"{who} viewed the rows at {format_time(view['at'])}: {viewed_slot}, generation {view['generation']}."
         )
-    if uses.get("looks_more"):
+    if uses["looks_more"]:
         out.print(f"{uses['looks_more']} older views are not shown.")
-    for recipient in uses.get("keys", ()):
+    for recipient in uses["keys"]:
         who = _format_subject(recipient["who"], own_member) + (
             f" (worker {recipient['worker']})" if recipient["worker"] else ""
         )
@@ -182,11 +182,11 @@ def _print_partner_copies(out: Console, uses: AssetUses, own_member: str) -> Non
     """Print how many versions of an asset each partner received, and the most recent of those versions."""
     copies: defaultdict[tuple[str, bool, bool], list[PartnerCopy]] = defaultdict(list)
     for copy in uses["copies"]:
-        copies[copy["to"], copy.get("fetched", False), copy.get("sealed", False)].append(copy)
+        copies[copy["to"], copy["fetched"], copy["sealed"]].append(copy)
     for (member, fetched, sealed), received in copies.items():
         last, versions = received[0], format_count(len(received), "version")
         slot = format_asset_partition(uses["asset"], last["partition"])
-        approvers = ", ".join(_format_subject(name, own_member) for name in last.get("approved_by", ()))
+        approvers = ", ".join(_format_subject(name, own_member) for name in last["approved_by"])
         state = "encrypted " if sealed else ""
         verb = f"was sent the {state}tables" if fetched else f"received {state}copies"
         out.print(
@@ -217,7 +217,7 @@ def _print_downstream_assets(out: Console, descendants: DerivedAssetsResponse, o
         "This node has no record of assets derived from"
         f" {format_asset_partition(descendants['asset'], descendants['partition'])}.",
     )
-    if out_of_date := descendants.get("out_of_date"):
+    if out_of_date := descendants["out_of_date"]:
         out.print("")
         print_table(
             out,

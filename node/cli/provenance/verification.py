@@ -238,7 +238,7 @@ def _format_report_subject(report: VersionReport) -> str:
     """
     if report["check"]:
         return f"{report['claim']} {quote_if_needed(report['check'])}"
-    if report["claim"] and report.get("cause"):
+    if report["claim"] and report["cause"]:
         return f"{report['claim']} {report['cause']}"
     return report["claim"] or ", ".join(check["code"] for check in report["checks"]) or "-"
 

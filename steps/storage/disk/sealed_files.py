@@ -26,7 +26,6 @@ from comity.steps.storage.disk.large_files import (
     HashingWriter,
     InMemoryFile,
     LargeFile,
-    apply_salt,
     create_copy_writer,
 )
 from comity.steps.storage.interfaces import FileError
@@ -88,19 +87,6 @@ class SealedFile:
         if (compute_salted_digest(digest, salt), size) != (self.digest, self.size):
             raise _build_corruption_error(self.path)
         return salt
-
-
-def decrypt_chunks(
-    path: Path, chunks: Iterable[bytes], key: bytes, context: bytes, size: int
-) -> InMemoryFile:
-    """Decrypt a sealed file's chunks, and return the plaintext once the last chunk is verified.
-
-    The first `size` decrypted bytes are the file's content. Any bytes after them are the salt that was used to compute
-    the content's digest. Raises the same errors as `SealedFile.decrypt`.
-    """
-    plaintext = io.BytesIO()
-    digest, _, salt = _stream_plaintext(path, chunks, plaintext, key, context, size)
-    return apply_salt(InMemoryFile(path, plaintext.getvalue(), digest), salt)
 
 
 def _stream_plaintext(
