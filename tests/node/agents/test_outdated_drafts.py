@@ -26,6 +26,8 @@ def test_make_does_not_read_an_outdated_draft():
         write_ids(member, "mailer", [700101, 700102, 700103])
         agent = create_agent(member, "--asset", "**", "--purpose", "study")
         assert agent.call_tool("make", sql="FROM mailer", asset="draft")["rows_made"] == 2
+        # This query caches an extract, which later calls reuse without a new start.
+        assert agent.query_rows("SELECT count(*) FROM draft") == [(2,)]
         write_ids(member, "opt_outs", [700101, 700102])
 
         refusal = agent.call_tool("query", sql="FROM draft")
