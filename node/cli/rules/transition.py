@@ -135,9 +135,11 @@ def publish_transition(
         )
     # A cross-coalition transfer uses the other coalition's names, which can't be checked here.
     known = load_known_names(signing) if kind != "cross" else None
-    warnings = (
-        known.list_asset_warnings((full_pattern,)) + known.list_purpose_warnings((purpose,)) if known else []
-    )
+    warnings: list[str] = []
+    if known is not None:
+        # A partner's export may be listed only in that partner's own policy, which this node doesn't have.
+        warnings += known.list_asset_warnings((full_pattern,), near_only=kind == "release")
+        warnings += known.list_purpose_warnings((purpose,))
     if asset not in (full_pattern, "**"):
         warnings.append(
             f"{asset} is interpreted as {full_pattern}. To refer to another member's output, prefix it with that"
