@@ -59,11 +59,11 @@ class OpenFile:
 
 
 class FileView(io.RawIOBase):
-    """A binary stream over an `OpenFile` that has its own read position."""
+    """A binary stream over an `OpenFile` that has its own read position, and ends after `size` bytes."""
 
-    def __init__(self, file: OpenFile) -> None:
+    def __init__(self, file: OpenFile, size: int | None = None) -> None:
         self._file = file
-        self._size = file.size
+        self._size = file.size if size is None else size
         self._position = 0
 
     def readable(self) -> bool:
