@@ -72,9 +72,10 @@ def flag_listed_without_prefix(ids: Any, is_listed: Callable[[list[bytes]], Any]
     found = np.zeros(len(ids), bool)
     if pc.any(pc.ascii_is_decimal(ids)).as_py():
         return found
-    positions = pc.indices_nonzero(
-        pc.match_substring_regex(ids, "^([^0-9]+[0-9]+|[0-9]+[-_ /][^0-9]+)$")
-    ).to_numpy()
+    has_affix = pc.match_substring_regex(ids, "^([^0-9]+[0-9]+|[0-9]+[-_ /][^0-9]+)$")
+    # A minus sign isn't a prefix. Warehouses often use the ID -1 for an unknown person.
+    is_negative = pc.match_substring_regex(ids, "^-[0-9]+$")
+    positions = pc.indices_nonzero(pc.and_not(has_affix, is_negative)).to_numpy()
     numbers = pc.replace_substring_regex(ids.take(positions), "[^0-9]+", "")
     for variants in (numbers, pc.ascii_ltrim(numbers, "0")):
         found[positions] |= is_listed(variants.cast("large_binary").to_numpy(zero_copy_only=False).tolist())
@@ -95,8 +96,8 @@ def require_more_than_numbers(ids: Any, obligation: ColumnObligation) -> None:
 def build_prefix_error(obligation: ColumnObligation) -> UnwritableError:
     return build_invalid_column_error(
         obligation,
-        f"its IDs have a prefix or suffix, but the list {obligation.value} has some of them as plain numbers, so those"
-        " people would not be removed. Use the same format in the list and in the table.",
+        f"its IDs have a prefix or suffix that the list {obligation.value} omits, so the listed people would not be"
+        " removed. Use the same format in the list and in the table.",
     )
 
 

@@ -163,6 +163,10 @@ def test_id_listed_without_its_prefix_is_refused(ids):
     assert list_kept_ids(["M-1004", "M-1005"], mark_as_agent_result(permitted)) == ["M-1005"]
 
 
+def test_minus_sign_is_not_a_prefix():
+    assert list_kept_ids(["-1"], build_permit(["1"])) == ["-1"]
+
+
 def test_prefix_that_marks_another_kind_of_id_is_accepted():
     assert list_kept_ids(["17", "18", "G-17"], build_permit(["17"])) == ["18", "G-17"]
     assert list_kept_ids(["G-17", "G-18"], build_permit(["g-17", "17"])) == ["G-18"]
