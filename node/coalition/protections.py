@@ -56,6 +56,7 @@ from comity.protocol.serialization.name_escaping import AssetName, escape_column
 DROPPED: Final = "dropped"
 """The column class that is assigned to the columns in an entry's `drop` setting."""
 GOVERN_PHRASE: Final = "govern it"
+_RECIPIENTS_PHRASE: Final = "restrict which partners can receive copies of it"
 SEAL_PHRASE: Final = "seal (encrypt) it under this policy"
 _WILDCARD_PLACEHOLDER: Final = "any-other"
 """The text that replaces a `*` when an example asset ID is built from a pattern."""
@@ -557,10 +558,7 @@ class PolicyComparison:
         phrases += _describe_looser_list_limits(policy, other, asset) if renamed == asset else ()
         if _is_sealed(policy, entry) and not _is_sealed(other, counterpart):
             phrases.append(SEAL_PHRASE)
-        if policy.releases and not (
-            other.releases and _has_no_wider_releases(other, counterpart, policy, entry)
-        ):
-            phrases.append("restrict which partners can receive copies of it")
+        phrases += _describe_wider_releases(policy, entry, other, counterpart)
         return list(dict.fromkeys(phrases))
 
 
@@ -594,25 +592,29 @@ def _is_sealed(policy: Policy, entry: AssetRule | None) -> bool:
     return entry is not None and any(is_class_within(entry.data_class, name) for name in policy.sealed)
 
 
-def _has_no_wider_releases(
-    new: Policy, new_entry: AssetRule | None, old: Policy, old_entry: AssetRule
-) -> bool:
-    """Check that a new policy doesn't make it easier than the old one to release an asset to any partner."""
-    if new_entry is None:
-        return True
+def _describe_wider_releases(
+    old: Policy, old_entry: AssetRule, new: Policy, new_entry: AssetRule | None
+) -> Iterator[str]:
+    """Describe each way in which a new policy makes it easier than the old one to release an asset to a partner."""
+    if old.releases and not new.releases:
+        yield _RECIPIENTS_PHRASE
+    if not old.releases or not new.releases or new_entry is None:
+        return
     # `EVERYBODY` stands for the members that no entry lists.
     recipients = {member for release in (*new.releases, *old.releases) for member in release.recipients}
-    for member in recipients | {EVERYBODY}:
+    for member in sorted(recipients | {EVERYBODY}):
         after = get_release_terms_for_classes([new], [new_entry.data_class], member)
         before = get_release_terms_for_classes([old], [old_entry.data_class], member)
         if after.withheld:
             continue
-        if before.withheld or not set(before.each_version) <= set(after.each_version):
-            return False
+        if before.withheld:
+            yield _RECIPIENTS_PHRASE
+            continue
+        if not set(before.each_version) <= set(after.each_version):
+            yield "require an approval for each version that a partner receives"
         for earlier in (release for release in before.releases if release.approvals):
             if not any(_is_as_strict(release, earlier) for release in after.releases):
-                return False
-    return True
+                yield f"require the current approval ({', '.join(earlier.approvals)}) before a partner receives it"
 
 
 def _is_as_strict(new: Release, old: Release) -> bool:

@@ -1,7 +1,8 @@
 """Traces the columns of a version to the versions of other members that they were derived from.
 
 A stricter policy for an owner's table doesn't mention the tables that partners derived from it, although they contain
-the same values. A column is followed by its name, and by the sources that its intent declares.
+the same values. A column is followed by its name, and by the sources that its intent declares. A new column without
+declared sources may have come from any column that its step read.
 
 Spec: docs/spec/policy.md section 8.1.
 """
@@ -9,7 +10,8 @@ Spec: docs/spec/policy.md section 8.1.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import product
 from typing import Final, TypeAlias
 
 from comity.attestation.evaluation.evaluation_context import Governance
@@ -24,18 +26,18 @@ TRACED_VERSIONS_MAX: Final = 1_000
 """The number of derived versions to follow from one version, nearest first. An incremental table has a long history,
 and votes wait for the trace.
 """
-_Pairs: TypeAlias = frozenset[tuple[str, str]]
-"""Pairs of a column of the traced version, and the folded name of a column that it may have been derived from."""
+_Pairs: TypeAlias = frozenset[tuple[frozenset[str], str]]
+"""Pairs of some columns of the traced version, and the folded name of a column that they may be derived from."""
 
 
 def find_inherited_columns(
     record_set: RecordSet, version: VersionRecord, find_withheld: Callable[[VersionRecord], Iterable[str]]
 ) -> tuple[str, ...]:
-    """Return a version's columns that come from columns that `find_withheld` lists for another member's version."""
+    """Return a version's columns that may come from those that `find_withheld` lists for another member's version."""
     columns = set[str]()
     for source, pairs in _iter_partner_sources(record_set, version):
         withheld = set(map(_fold_name, find_withheld(source)))
-        columns.update(column for column, name in pairs if name in withheld)
+        columns.update(*(traced for traced, name in pairs if name in withheld))
     return tuple(name for name in version.body.content.columns if name in columns)
 
 
@@ -69,7 +71,8 @@ def _iter_partner_sources(
     record_set: RecordSet, version: VersionRecord
 ) -> Iterator[tuple[VersionRecord, _Pairs]]:
     """Yield each version in the lineage that another member read, if it has a column that `version` may have."""
-    pending = deque([(version, frozenset((name, _fold_name(name)) for name in version.body.content.columns))])
+    own_pairs = frozenset((frozenset([name]), _fold_name(name)) for name in version.body.content.columns)
+    pending = deque([(version, own_pairs)])
     seen = set[tuple[bytes, _Pairs]]()
     for _ in range(TRACED_VERSIONS_MAX):
         if not pending:
@@ -77,8 +80,9 @@ def _iter_partner_sources(
         derived, pairs = pending.popleft()
         if not _has_other_owners(derived):
             continue
-        pairs = _add_declared_sources(record_set, derived, pairs)
-        for source in record_set.get_all(derived.body.inputs, MaterializationRecord):
+        inputs = list(record_set.get_all(derived.body.inputs, MaterializationRecord))
+        pairs = _add_possible_sources(pairs, _read_declared_sources(record_set, derived), inputs)
+        for source in inputs:
             names = set(map(_fold_name, source.body.content.columns))
             found = frozenset(pair for pair in pairs if pair[1] in names or not names)
             if not found or (source.id, found) in seen:
@@ -95,11 +99,28 @@ def _has_other_owners(version: VersionRecord) -> bool:
     return state is not None and any(owner != version.member for owner in state.owners)
 
 
-def _add_declared_sources(record_set: RecordSet, version: VersionRecord, pairs: _Pairs) -> _Pairs:
+def _read_declared_sources(record_set: RecordSet, version: VersionRecord) -> dict[str, set[str]]:
     intent = record_set.get(version.body.intent, Intent)
     sources = dict[str, set[str]]()
     for group in intent.body.classes if intent is not None else ():
         for note in group.column_notes if group.asset == version.body.asset else ():
             names = sources.setdefault(_fold_name(note.name), set())
             names.update(map(_fold_name, (*note.sources, *note.copy_of)))
-    return pairs | {(column, source) for column, name in pairs for source in sources.get(name, ())}
+    return sources
+
+
+def _add_possible_sources(
+    pairs: _Pairs, declared: Mapping[str, set[str]], inputs: Iterable[VersionRecord]
+) -> _Pairs:
+    """Add each column's declared sources, or every input column if nothing says where the column came from."""
+    input_names = {_fold_name(name) for source in inputs for name in source.body.content.columns}
+    extended = set(pairs)
+    untraced = set[str]()
+    for traced, name in pairs:
+        if sources := declared.get(name):
+            extended.update((traced, source) for source in sources)
+        elif name not in input_names:
+            untraced.update(traced)
+    if untraced:
+        extended.update(product([frozenset(untraced)], input_names))
+    return frozenset(extended)

@@ -27,7 +27,8 @@ def fetch_partner_credential(signing: SigningContext, credential: SignedRecord) 
     if credential.header.member == signing.read_config().member:
         raise ConfigError(
             "This is your organization's own credential. To give it a class, issue it again with"
-            " `comity credential issue`."
+            " `comity credential issue`. If the class is reserved to another member, that member must run this"
+            " command instead."
         )
     for entry in signing.create_reader_client().list_credentials():
         if entry["credential"] == credential.id.hex():

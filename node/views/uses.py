@@ -56,7 +56,11 @@ from comity.protocol.exchange.sealing import compute_key_release_subject
 from comity.protocol.limits import INT_MAX
 from comity.protocol.pooling.records import OFFER_EXTRACT_MEDIA_TYPE, is_site_response_asset
 from comity.protocol.serialization.identifiers import get_member_id
-from comity.protocol.serialization.name_escaping import parse_asset_partition, split_asset_name
+from comity.protocol.serialization.name_escaping import (
+    parse_asset_partition,
+    split_asset_name,
+    unescape_asset_names,
+)
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 if TYPE_CHECKING:
@@ -311,7 +315,7 @@ def collect_asset_uses(core: CoalitionCore, name: str, period: Period) -> Iterat
         "unknown": [
             *_describe_unrecorded_uses(core, target.asset, period),
             *collector.iter_caveats(copies),
-            *_describe_cross_coalition_transfers(core),
+            *_describe_unreported_transfers(core),
         ],
     }
 
@@ -661,7 +665,7 @@ def collect_derived_assets(
         "unknown": [
             *_describe_unrecorded_uses(core, target.asset, period),
             *_describe_partner_copies(rows.values()),
-            *_describe_cross_coalition_transfers(core),
+            *_describe_unreported_transfers(core),
             *([DELETION_LIMITS_MESSAGE] if out_of_date_rows else []),
             *(
                 [_PARTNER_COPIES_NOTICE]
@@ -865,16 +869,19 @@ def _describe_partner_copies(rows: Iterable[DerivedAsset]) -> Iterator[str]:
         )
 
 
-def _describe_cross_coalition_transfers(core: CoalitionCore) -> Iterator[str]:
-    """Yield a warning if `comity uses` may be incomplete because data was transferred to another coalition.
+def _describe_unreported_transfers(core: CoalitionCore) -> Iterator[str]:
+    """Yield a warning if this organization allowed its data to go where this node gets no records of it."""
+    member = core.identity.member
+    own = [record.body for record in core.record_set.list_by_type(Transition) if record.member == member]
 
-    This applies if the organization allowed a transfer to a coalition whose records this node doesn't have.
-    """
-    own = (
-        record.body
-        for record in core.record_set.list_by_type(Transition)
-        if record.member == core.identity.member
-    )
+    # A waiver that has since ended may already have been used.
+    waived = {
+        body.asset for body in own if body.type == "release" and not body.asset.startswith(f"{member}/")
+    }
+    if waived:
+        patterns = format_truncated_list(sorted(map(unescape_asset_names, waived)))
+        yield f"You signed a waiver for {patterns}. Exports and copies under a waiver aren't reported to you."
+
     others = {body.to for body in own if body.type == "cross"}
     others -= {other.coalition for other in core.coalitions}
     if names := sorted(shorten_record_id(coalition) for coalition in others if coalition is not None):

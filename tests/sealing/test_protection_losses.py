@@ -9,7 +9,7 @@ import pytest
 
 from comity.node.client import NodeError
 from script_clinic import run_copy_step
-from sealed_study import RELEASED, create_sealed_study, find_unencrypted_files
+from sealed_study import EACH_VERSION, RELEASED, UNSEALED_POLICY, create_sealed_study, find_unencrypted_files
 from study_coalitions import (
     INSTITUTE,
     back_up_node,
@@ -111,6 +111,22 @@ def test_publisher_and_signer_must_accept_each_table_that_loses_a_column_class(h
         member.comity("coalition", "join", draft)
     study.copy(RELEASED, "work/cohort", "pub/all")
     assert "name" in pd.read_parquet(study.institute.home / "data/pub/all.parquet")
+
+
+def test_signer_must_accept_the_removal_of_a_release_approval(harness):
+    study = create_sealed_study(harness, UNSEALED_POLICY + EACH_VERSION)
+    release = EACH_VERSION.partition("approvals")[0]
+    policy = harness.write_policy_files("study", UNSEALED_POLICY + release) / "policy.toml"
+    draft = policy.with_name("next.toml")
+    study.institute.comity("policy", "publish", policy, "--out", draft, "--accept-loss")
+    unsigned = draft.read_bytes()
+
+    refusal = study.north.run_for_output("coalition", "sign", draft, "--yes", status=2)
+
+    assert "--accept-loss" in refusal
+    assert draft.read_bytes() == unsigned
+    study.north.comity("coalition", "sign", draft, "--accept-loss")
+    assert draft.read_bytes() != unsigned
 
 
 def test_recipients_own_entry_does_not_remove_column_classes_after_a_waiver(harness):

@@ -184,6 +184,8 @@ def test_waiver_removes_forwarding_restriction(study_harness, is_waived):
     wait_until_truthy(lambda: study.institute.comity("transition", "list"))
     forward(study)
     assert try_read(study, south) == ""
+    caveats = study.north.comity("uses", "released", "--downstream")["unknown"]
+    assert any(f"{INSTITUTE}/{is_waived}" in caveat for caveat in caveats)
 
 
 def test_restriction_follows_owners_current_recipient_list(study_harness):

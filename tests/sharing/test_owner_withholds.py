@@ -64,6 +64,7 @@ def test_removed_column_is_not_read_from_a_copy_or_a_derived_table(harness, chan
     institute.materialize("pooled/again", "pooled/rows", columns=COLUMNS)
     institute.materialize("pooled/days", RELEASED, columns=["days"])
     institute.materialize("pooled/last", "pooled/again", "pooled/days", columns=["total"])
+    institute.materialize("pooled/sums", "pooled/days", columns=["total"])
     members = [north] if changed == "home" else [north, institute]
     policy = build_policy(changed, ["days"])
 
@@ -75,6 +76,8 @@ def test_removed_column_is_not_read_from_a_copy_or_a_derived_table(harness, chan
         RELEASED: (["ward"], ""),
         f"{INSTITUTE}/pooled/rows": (["ward"], INSTITUTE),
         f"{INSTITUTE}/pooled/again": (["ward"], INSTITUTE),
+        # Nothing says where this column came from, and its step read the removed one.
+        f"{INSTITUTE}/pooled/last": (["total"], INSTITUTE),
     }
     harness.change_policy(changed, members, policy)
 
@@ -88,8 +91,8 @@ def test_removed_column_is_not_read_from_a_copy_or_a_derived_table(harness, chan
         )
 
     expected = "copy_outdated" if changed == "home" else "input_without_lineage"
-    assert [read(source) for source in (RELEASED, "pooled/rows", "pooled/again")] == [expected] * 3
-    assert read("pooled/days") == "execute"
+    assert {read(source) for source in (RELEASED, "pooled/rows", "pooled/again", "pooled/last")} == {expected}
+    assert {read(source) for source in ("pooled/days", "pooled/sums")} == {"execute"}
 
     north.materialize("released", columns=COLUMNS)
     institute.materialize("pooled/rows", RELEASED, columns=["days"])

@@ -209,7 +209,7 @@ def sign(
         bool,
         declare_flag(
             "--accept-loss",
-            "Skip the confirmation prompt, even if a table would lose sealing or a column class.",
+            "Skip the confirmation prompt, even if a table would lose a protection.",
         ),
     ] = False,
 ) -> None:

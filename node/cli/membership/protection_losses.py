@@ -66,18 +66,12 @@ def describe_loss(subject: str, phrases: Iterable[str], *, is_written: bool = Tr
 def require_accepted_losses(
     at: SigningOptions, signing: SigningContext, file: CoalitionFile, *, yes: bool, accept_loss: bool
 ) -> list[str]:
-    """Return a message for each known table that would lose sealing or a column class.
+    """Return a message for each table or pattern that would lose a protection.
 
     Raises:
         `ConfigError`: if there are any, unless the user has accepted them or the caller can prompt for confirmation.
     """
-    before, after = _read_policies(signing, file)
-    changes = _fetch_changes(signing, after) if before != after else None
-    losses = [
-        f"{describe_loss(change.asset, phrases, is_written=change.is_written)}."
-        for change in changes or ()
-        if (phrases := list_table_losses(change))
-    ]
+    losses = [line for line in describe_protection_losses(signing, file) if line != _UNCHECKED]
     if losses and not accept_loss and (yes or not at.is_interactive):
         raise ConfigError(f"Nothing was signed. {' '.join(losses)} If you intend this, add --accept-loss.")
     return losses
@@ -92,17 +86,13 @@ def _read_policies(
     return get_epoch_policies(file, file.epochs[-1]), get_epoch_policies(file, file.draft)
 
 
-def _fetch_changes(signing: SigningContext, after: Mapping[str, Policy]) -> list[InheritanceChange] | None:
-    policies = [NamedPolicy(name, policy) for name, policy in after.items()]
-    return fetch_inheritance_changes(signing, encode_draft_policies(policies, None))
-
-
 def describe_protection_losses(signing: SigningContext, file: CoalitionFile) -> list[str]:
     """Return one message for each table or pattern that would lose a protection under the file's draft."""
     before, after = _read_policies(signing, file)
     if before == after:
         return []
-    changes = _fetch_changes(signing, after)
+    policies = [NamedPolicy(name, policy) for name, policy in after.items()]
+    changes = fetch_inheritance_changes(signing, encode_draft_policies(policies, None))
     assets = _fetch_recent_assets(signing)
 
     lost = defaultdict[str, list[str]](list)

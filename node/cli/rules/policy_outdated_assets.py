@@ -73,7 +73,10 @@ def print_outdated_assets(
         return
     for asset in outdated:
         if asset["columns"]:
-            out.print(f"{asset['asset']} contains columns that {withholding}: {', '.join(asset['columns'])}")
+            subject = "columns that may come from those" if asset.get("partner") else "columns"
+            out.print(
+                f"{asset['asset']} contains {subject} that {withholding}: {', '.join(asset['columns'])}"
+            )
             copies = (
                 " Until then, any copies that partners have also contain these columns."
                 if has_partners

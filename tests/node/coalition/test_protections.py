@@ -18,24 +18,24 @@ def build_release(member=NORTH, approvals=("officer",), *, each_version=False):
 
 
 @pytest.mark.parametrize(
-    ("before", "after", "is_lost"),
+    ("before", "after", "losses"),
     [
-        ([build_release()], [build_release(each_version=True)], False),
-        ([build_release()], [build_release(approvals=("officer", "chair"))], False),
-        ([build_release("*")], [build_release()], False),
-        ([build_release(each_version=True)], [build_release()], True),
-        ([build_release()], [build_release(approvals=("chair",))], True),
-        ([build_release()], [build_release(), build_release(SOUTH)], True),
-        ([build_release()], [build_release("*")], True),
-        ([build_release(each_version=True), build_release("*", ())], [build_release("*")], True),
-        ([build_release()], [], True),
+        ([build_release()], [build_release(each_version=True)], []),
+        ([build_release()], [build_release(approvals=("officer", "chair"))], []),
+        ([build_release("*")], [build_release()], []),
+        ([build_release(each_version=True)], [build_release()], ["each version"]),
+        ([build_release()], [build_release(approvals=("chair",))], ["officer"]),
+        ([build_release()], [build_release(), build_release(SOUTH)], ["which partners"]),
+        ([build_release()], [build_release("*")], ["which partners"]),
+        ([build_release(each_version=True), build_release("*", ())], [build_release("*")], ["each version"]),
+        ([build_release()], [], ["which partners"]),
     ],
 )
-def test_relaxing_release_requirements_is_reported_as_lost_protection(before, after, is_lost):
+def test_relaxing_release_requirements_is_reported_as_lost_protection(before, after, losses):
     assets = (AssetRule("*/export", "shared"),)
     policies = (build_policy_body(assets=assets, releases=tuple(releases)) for releases in (before, after))
     lost = PolicyComparison(*policies).list_lost_protections(f"{SOUTH}/export")
-    assert lost == ["restrict which partners can receive copies of it"] * is_lost
+    assert all(loss in phrase for loss, phrase in zip(losses, lost, strict=True))
 
 
 def compare_entries(tmp_path, before, after):
