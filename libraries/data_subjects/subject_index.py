@@ -59,6 +59,10 @@ _DECORATED_ADDRESS: Final = re.compile(
 """Matches an email address as mail programs and prose surround it, such as `ann <ann@example.org>;`."""
 _NOTE: Final = re.compile(r"[^\s;#|,0-9@]*[0-9@][^\s;#|,]*[\s;#|,]+[-(\s]{0,3}[^\W0-9]")
 """Matches the start of a string that has an ID with a digit or `@`, then a separator, and then a word."""
+_CONTROL_CHARACTER: Final = re.compile(r"[\x00-\x08\x0e-\x1b]")
+_LAST_LATIN_CHARACTER: Final = "\u024f"
+_ASCII_ID: Final = re.compile(rb"(?=[ -~]*[0-9@])[ -~\r\n]{4}")
+"""Matches the first bytes of an ASCII line that has a digit or an email address."""
 _PUNCTUATED_NUMBER: Final = re.compile(
     r"[#;|,][\s0-9]+$|[0-9]+[\s;|,/]+([0-9]|$)|[=*?!(\[]*[0-9]+[*?!:)\]]+$|[=*?!]+[0-9]+$"
 )
@@ -94,7 +98,7 @@ class IndexHeader(msgspec.Struct, frozen=True, omit_defaults=True):
     numbers: bool = False
     """Whether an ID or a normalized spelling has only digits."""
     notes: bool = False
-    """Whether some of the IDs seem to be followed by a note or another ID, as in `1021;by phone`."""
+    """Whether some of the IDs are garbled, or seem to be followed by a note or another ID, as in `1021;by phone`."""
 
 
 def canonicalize_subject(value: object) -> str | None:
@@ -179,7 +183,7 @@ def build_subject_index(subjects: SubjectSet, salt: str, key: bytes, nonce: str 
     entries += (hash_subject(key, text)[:LIST_HASH_BYTES] + NORMALIZED_ENTRY_SUFFIX for text in normalized)
     widths = _list_padded_widths(chain(subjects.texts, normalized))
     numbers = any(map(str.isdigit, chain(subjects.texts, normalized)))
-    notes = spellings and _has_notes(subjects.texts)
+    notes = spellings and (_has_notes(subjects.texts) or _has_garbled_ids(subjects.texts))
     header = IndexHeader(
         subjects.column,
         salt,
@@ -202,6 +206,17 @@ def _has_notes(texts: Collection[str]) -> bool:
     # A shape that most IDs have is their format, unless the IDs are email addresses or numbers.
     is_minority = 2 * len(noted) <= len(texts)
     return is_minority or any("@" in text for text in noted) or any(map(str.isdigit, texts))
+
+
+def _has_garbled_ids(texts: Collection[str]) -> bool:
+    """Check for IDs that were damaged in a file, for example by appending lines in another encoding."""
+    if any(_CONTROL_CHARACTER.search(text) for text in texts if not text.isprintable()):
+        return True
+    # In a UTF-16 file, appended ASCII lines turn into one entry of mostly Chinese characters.
+    non_latin = [text for text in texts if not text.isascii() and max(text) > _LAST_LATIN_CHARACTER]
+    if not non_latin or 2 * len(non_latin) > len(texts):
+        return False
+    return all(_ASCII_ID.match(text.encode("utf-16-le", "surrogatepass")) for text in non_latin)
 
 
 def _list_padded_widths(texts: Iterable[str]) -> tuple[int, ...]:

@@ -291,15 +291,16 @@ def _require_right_id_column(core: CoalitionCore, home: NodeDirectory, version: 
 
 
 def _require_no_notes(core: CoalitionCore, home: NodeDirectory, version: Version) -> None:
-    """Refuse an opt-out list in which an ID is followed by a note, because that entry would match nobody."""
+    """Refuse an opt-out list in which an ID is garbled or followed by a note, because that entry would match nobody."""
     header = read_index_header(home, version.body.subjects) if version.body.subjects else None
     if header is not None and header.notes and version.body.asset in find_opt_out_lists(core):
         message = (
             f"Some IDs in the list {format_local_asset_name(core, version.body.asset)} come with a note, a separator,"
-            " or another ID, as in `1021;by phone`, so they would match nobody."
+            " or another ID, as in `1021;by phone`, or have garbled characters, so they would match nobody."
         )
         hint = (
-            f"Leave only one ID in each row of the column {header.column}. {_advise_refresh(core, version)}"
+            f"Leave only one ID in each row of the column {header.column}, and save all rows in one encoding."
+            f" {_advise_refresh(core, version)}"
         )
         raise RequestRefusedError(STALE_LIST, message, 409, hint)
 

@@ -18,7 +18,7 @@ from comity.node.store.translated_errors import StoreErrorTranslator
 from comity.protocol.errors import StoreError
 from comity.protocol.serialization.envelope import SignedRecord
 
-_NOT_OPENED = "snapshot closed"
+_NOT_OPENED = "copy closed"
 """The value of the `opened` metadata key in a snapshot. It matches no file, so a program that opens the snapshot
 detects that it is a copy.
 """

@@ -8,7 +8,8 @@ from typing import Final
 SCHEMA_VERSION: Final = 14
 """The current schema version. A store with a higher version was written by a newer release, and is not opened.
 
-Version 14 adds no table. It keeps earlier releases, which would ignore the node-wide database, from opening a store.
+Version 14 adds no table. It keeps earlier releases, which would ignore the node-wide database, from opening a store
+or backing it up.
 """
 SCHEMA_WITH_ENVIRONMENT_HEADS: Final = 3
 """The first schema version that stores heads separately for each environment (see `node/store/upgrade.py`)."""
@@ -231,6 +232,10 @@ CREATE TABLE descriptions (asset VARCHAR PRIMARY KEY, at BIGINT, description BLO
 CREATE TABLE deliveries (version BLOB PRIMARY KEY, record BLOB, details BLOB);
 CREATE TABLE recipient_changes (
     asset VARCHAR, position BIGINT, at BIGINT, record BLOB UNIQUE, details BLOB, PRIMARY KEY (asset, position))""",
+    # Earlier releases don't check the schema when they take a backup, but they write this value into their copy.
+    14: """
+CREATE TRIGGER IF NOT EXISTS refuse_old_backup BEFORE UPDATE ON facts WHEN NEW.value = 'snapshot closed'
+BEGIN SELECT RAISE(ABORT, 'back up this node with Comity 0.9.0 or later'); END""",
 }
 """The table definitions, by the schema version that introduced them. Statements are separated by a semicolon at the end
 of a line.

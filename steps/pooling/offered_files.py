@@ -14,8 +14,8 @@ from typing import Any, Final
 from comity.protocol.errors import ConfigError
 from comity.steps.tables import csv_cells
 from comity.steps.tables.arrow import Table, parse_written_table
-from comity.steps.tables.csv_header import MISSING_VALUE_PATTERN, ExpectedColumns
-from comity.steps.tables.csv_normalization import FOOTER_LABEL, NUMBER_PATTERNS, normalize_csv
+from comity.steps.tables.csv_header import FOOTER_LABEL, MISSING_VALUE_PATTERN, ExpectedColumns
+from comity.steps.tables.csv_normalization import NUMBER_PATTERNS, normalize_csv
 from comity.steps.tables.formats import CsvSettings, FileFormatError, UnwritableError
 from comity.steps.tables.pandas_types import pc
 

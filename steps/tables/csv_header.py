@@ -30,6 +30,12 @@ MISSING_VALUE_PATTERN: Final = (
 )
 """Matches a placeholder for a missing value, such as `-`, `k.A.`, or `NaN`."""
 MISSING_VALUE: Final = re.compile(MISSING_VALUE_PATTERN)
+FOOTER_LABEL: Final = re.compile(
+    r"((grand )?totals?|sum|summe|gesamt(ergebnis|summe)?):?$|(sources?|notes?|quelle|hinweis):"
+    r"|(exported|generated) (on|at|by) |\*+ ?[a-z]|\u00a9",
+    re.IGNORECASE,
+)
+"""Matches the start of the totals or the footnote that a spreadsheet has below its data."""
 _VALUE: Final = re.compile(r"[+-]?[.,]?\d[\d\s.,:/+\-TZeE%'\u2019]*|[^\s@]+@[^\s@]+\.[A-Za-z]{2,}")
 """Matches a number, a date, a time, or an email address."""
 
@@ -229,7 +235,10 @@ def _require_no_expected_name_below(rows: NumberedRows, expected: ExpectedColumn
 def _require_no_second_header(rows: NumberedRows, *, is_header_set: bool) -> None:
     """Reject names or units between the header and the first row with values, because they would be read as data."""
     line = rows[0][0]
+    # A count below a column of text would make the last row of data look like a header.
     cells = [row for _, row in rows]
+    if FOOTER_LABEL.match(cells[-1][0].strip()):
+        cells.pop()
     for index, (other_line, row) in enumerate(rows[1 : 2 if is_header_set else HEADER_CANDIDATE_ROWS], 1):
         below = cells[index + 1 :]
         if _has_value(row):

@@ -59,11 +59,6 @@ NUMBER_PATTERNS: Final = {
     for sign, other, minus in ((",", ".", rf"\-{UNICODE_MINUS}"), (".", ",", r"\-"))
 }
 """The number pattern for each decimal separator. It accepts `,5`, which SPSS writes for 0,5, but not `+49 221 478`."""
-FOOTER_LABEL: Final = re.compile(
-    r"((grand )?totals?|sum|summe|gesamt):?$|(sources?|notes?|quelle|hinweis):|\*+ ?[a-z]|\u00a9",
-    re.IGNORECASE,
-)
-"""Matches the start of the totals or the footnote that a spreadsheet has below its data."""
 _CODE: Final = re.compile(r"\s*[0-9]+([. ][0-9]{3})+\s*", re.ASCII)
 """Matches a cell such as `100.200`, which is either a code or an integer with thousands separators."""
 _ANY_NUMBER: Final = re.compile("|".join(NUMBER_PATTERNS.values()))

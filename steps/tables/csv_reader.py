@@ -18,9 +18,8 @@ from comity.steps.tables import csv_cells, csv_lists
 from comity.steps.tables.arrow import Table, pa, pc, redact_errors, validate_column_names
 from comity.steps.tables.batches import read_next_batch
 from comity.steps.tables.csv_cells import arrow_csv
-from comity.steps.tables.csv_header import NO_EXPECTED_COLUMNS, ExpectedColumns
+from comity.steps.tables.csv_header import FOOTER_LABEL, NO_EXPECTED_COLUMNS, ExpectedColumns
 from comity.steps.tables.csv_normalization import (
-    FOOTER_LABEL,
     CsvLayout,
     detect_csv_layout,
     find_local_numbers,

@@ -204,6 +204,12 @@ def test_mixed_versions_create_a_coalition_share_and_upgrade_one_by_one(
     assert share_table(clinic, institute, days=3) == PREVIOUS_VERSION
     share_table(institute, clinic, days=4)
 
+    # The release's backup would lack the node-wide database.
+    backup = clinic.folder / "node.backup"
+    assert clinic.spawn(clinic.step_source, *COMITY, "node", "backup", backup).wait(TIMEOUT_S) != 0
+    assert not backup.exists()
+    clinic.run_command("node", "backup", backup)
+
     # After the last node, the coalition can switch to the newest edition.
     clinic.step_source = ROOT / "src"
     registry.upgrade_node()

@@ -156,9 +156,7 @@ def publish_project_policy(
     }
     if not changes:
         value |= {"epoch": epoch - 1, "warnings": value["warnings"] + typos}
-        if not at.as_json:
-            print_coalition_warnings(Console(), value["warnings"])
-        show_lines(value, at.as_json, "These rules are already active.")
+        _confirm_active_rules(at, signing, value)
         return
     concerns += describe_newly_shared_assets(signing, draft)
     taxonomy = get_epoch_taxonomy(current, current.epochs[-1])
@@ -417,12 +415,17 @@ def _confirm_despite_warnings(at: SigningOptions, concerns: Sequence[str], *, ye
         require_confirmation("Publish anyway?")
 
 
+def _confirm_active_rules(at: SigningOptions, signing: SigningContext, value: dict[str, Any]) -> None:
+    # An earlier attempt may have saved the rules without reaching the running node.
+    _activate(signing, signing.home.coalition)
+    if not at.as_json:
+        print_coalition_warnings(Console(), value["warnings"])
+    show_lines(value, at.as_json, "These rules are already active.")
+
+
 def _activate_or_propose(
     signing: SigningContext, draft: CoalitionFile, signed: CoalitionFile
 ) -> dict[str, Any]:
-    # Imported here so that `comity policy review` can query a remote node without the `node` extra.
-    from comity.node.maintenance.joining import join_coalition
-
     with TemporaryDirectory() as folder:
         path = Path(folder, "next.toml")
         if signed.draft is not None:
@@ -434,9 +437,16 @@ def _activate_or_propose(
             return {"in_force": False, "missing": proposal["missing"], "draft": proposal["draft"]}
         record_new_draft(signing.home, signing.read_config().member, draft, path)
         write_coalition_file(path, signed)
-        if problem := join_coalition(signing, path, None).problem:
-            raise ConfigError(f"The running node did not load the new rules and must be restarted: {problem}")
+        _activate(signing, path)
     return {}
+
+
+def _activate(signing: SigningContext, coalition_file: Path) -> None:
+    # Imported here so that `comity policy review` can query a remote node without the `node` extra.
+    from comity.node.maintenance.joining import join_coalition
+
+    if problem := join_coalition(signing, coalition_file, None).problem:
+        raise ConfigError(f"The running node did not load the new rules and must be restarted: {problem}")
 
 
 def _print_policy_changes(

@@ -36,3 +36,23 @@ def test_list_with_a_stray_quote_stops_the_export(shop):
     assert "stray quote on line 2" in message
     assert not any(value in message for value in ("1021", "1030", "letter"))
     assert not Path("vendor.csv").exists()
+
+
+@pytest.mark.parametrize(
+    ("encoding", "appended"),
+    [("utf-8", "C011\r\n".encode("utf-16-le")), ("utf-16", b"C011\r\n"), ("utf-8", b"C011\x1a")],
+    ids=["utf-16-in-utf-8", "utf-8-in-utf-16", "end-of-file-mark"],
+)
+def test_list_with_a_garbled_last_id_stops_the_export(shop, encoding, appended):
+    shop.start(FILTERED)
+    Path("customers.csv").write_text("id,region\nC011,north\nC012,south\n")
+    listed = "person\r\n" + "".join(f"C{number}\r\n" for number in range(100, 130))
+    Path("opt_outs.csv").write_bytes(listed.encode(encoding) + appended)
+    shop.export(*LIST, status=1)
+    assert not Path("vendor.csv").exists()
+
+    Path("opt_outs.csv").write_text(
+        f"{listed}C011\r\n\u5c71\u7530\u82b1\u5b50\u3055\u3093\r\n\u9673\u7f8e\r\n", encoding
+    )
+    shop.export(*LIST)
+    assert read_sent_rows()["id"] == ["C012"]

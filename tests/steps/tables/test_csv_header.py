@@ -65,7 +65,17 @@ def test_row_of_data_above_the_header_is_not_a_title() -> None:
         read_columns(f"1020,,west\n{TABLE}".replace(",,", ",c@example.org,"), ALLOWLIST)
 
 
-@pytest.mark.parametrize("footer", ["Total,,5", "Source: Office,,", "* provisional,,", "© 2024 Office,,"])
+@pytest.mark.parametrize(
+    "footer",
+    [
+        "Total,,5",
+        "Gesamtergebnis,,5",
+        "Exported by Ana,,",
+        "Source: Office,,",
+        "* provisional,,",
+        "© 2024 Office,,",
+    ],
+)
 def test_last_row_with_totals_or_a_footnote_is_refused(footer: str) -> None:
     with pytest.raises(UnwritableError, match="totals or a footnote"):
         read_columns(f"id,region,amount\n1,north,5\n{footer}\n", ALLOWLIST)
@@ -75,6 +85,10 @@ def test_last_row_with_totals_or_a_footnote_is_refused(footer: str) -> None:
 def test_last_row_without_a_label_or_an_empty_cell_is_data(row: str) -> None:
     regions = read_columns(f"region,amount\nnorth,5\n{row}\n", ALLOWLIST)["region"]
     assert regions == ["north", row.partition(",")[0]]
+
+
+def test_short_list_with_a_count_below_it_is_read() -> None:
+    assert read_columns("id,reason\nC1,post\nC2,phone\nTotal,2\n", LIST)["id"] == ["C1", "C2", "Total"]
 
 
 def test_allowlisted_names_confirm_a_header_that_has_years() -> None:
