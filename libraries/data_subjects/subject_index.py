@@ -59,14 +59,17 @@ _DECORATED_ADDRESS: Final = re.compile(
 """Matches an email address as mail programs and prose surround it, such as `ann <ann@example.org>;`."""
 _NOTE: Final = re.compile(r"[^\s;#|,0-9@]*[0-9@][^\s;#|,]*[\s;#|,]+[-(\s]{0,3}[^\W0-9]")
 """Matches the start of a string that has an ID with a digit or `@`, then a separator, and then a word."""
+_ID_SEPARATORS: Final = re.compile(r"\s*[;,|()*]\s*")
+_ADDRESS_SEPARATORS: Final = re.compile(r"[\s;,|/()<>]+")
 _CONTROL_CHARACTER: Final = re.compile(r"[\x00-\x08\x0e-\x1b]")
 _LAST_LATIN_CHARACTER: Final = "\u024f"
 _ASCII_ID: Final = re.compile(rb"(?=[ -~]*[0-9@])[ -~\r\n]{4}")
 """Matches the first bytes of an ASCII line that has a digit or an email address."""
 _PUNCTUATED_NUMBER: Final = re.compile(
     r"[#;|,][\s0-9]+$|[0-9]+[\s;|,/]+([0-9]|$)|[=*?!(\[]*[0-9]+[*?!:)\]]+$|[=*?!]+[0-9]+$"
+    r"|[1-9][0-9]{0,2}(\.[0-9]{3})+$"
 )
-"""Matches the start of a string that has several numbers, or one with a stray separator or mark."""
+"""Matches the start of a string that has several numbers, or one with a stray separator, mark, or dot."""
 _UUID_DIGITS: Final = 32
 NORMALIZED_ENTRY_SUFFIX: Final = bytes(HASH_BYTES - LIST_HASH_BYTES)
 """The suffix that marks an index entry as the hash of a subject's normalized spelling instead of its canonical text."""
@@ -165,6 +168,14 @@ def normalize_spelling(text: str) -> str:
     return str(UUID(uuid[1])) if (uuid := _UUID.fullmatch(text)) else text
 
 
+def list_contained_ids(text: str) -> list[str]:
+    """Return the numbers and email addresses in a normalized spelling that has several parts, such as `7; 8 (old)`."""
+    if text.isalnum():
+        return []
+    parts = (_ADDRESS_SEPARATORS if "@" in text else _ID_SEPARATORS).split(text)
+    return [part for part in parts if part != text and (part.isdigit() or "@" in part)]
+
+
 def hash_subject(key: bytes, text: str) -> bytes:
     """Hash a person's ID with the secret key of one version's data subject index.
 
@@ -183,7 +194,7 @@ def build_subject_index(subjects: SubjectSet, salt: str, key: bytes, nonce: str 
     entries += (hash_subject(key, text)[:LIST_HASH_BYTES] + NORMALIZED_ENTRY_SUFFIX for text in normalized)
     widths = _list_padded_widths(chain(subjects.texts, normalized))
     numbers = any(map(str.isdigit, chain(subjects.texts, normalized)))
-    notes = spellings and (_has_notes(subjects.texts) or _has_garbled_ids(subjects.texts))
+    notes = spellings and (_has_notes(subjects.texts) or _has_garbled_ids(subjects))
     header = IndexHeader(
         subjects.column,
         salt,
@@ -200,7 +211,9 @@ def build_subject_index(subjects: SubjectSet, salt: str, key: bytes, nonce: str 
 
 def _has_notes(texts: Collection[str]) -> bool:
     others = (normalize_spelling(text) for text in texts if not text.isalnum())
-    noted = [text for text in others if _NOTE.match(text) or _PUNCTUATED_NUMBER.match(text)]
+    noted = [
+        text for text in others if _NOTE.match(text) or _PUNCTUATED_NUMBER.match(text) or text.count("@") > 1
+    ]
     if not noted:
         return False
     # A shape that most IDs have is their format, unless the IDs are email addresses or numbers.
@@ -208,8 +221,13 @@ def _has_notes(texts: Collection[str]) -> bool:
     return is_minority or any("@" in text for text in noted) or any(map(str.isdigit, texts))
 
 
-def _has_garbled_ids(texts: Collection[str]) -> bool:
+def _has_garbled_ids(subjects: SubjectSet) -> bool:
     """Check for IDs that were damaged in a file, for example by appending lines in another encoding."""
+    texts = subjects.texts
+    # Joining two files merges the second header into the first file's last line, unless that has a line break.
+    merged = [text.removesuffix(subjects.column) for text in texts if text.endswith(subjects.column)]
+    if 2 * len(merged) <= len(texts) and any(text[-1:].isdigit() or "@" in text for text in merged):
+        return True
     if any(_CONTROL_CHARACTER.search(text) for text in texts if not text.isprintable()):
         return True
     # In a UTF-16 file, appended ASCII lines turn into one entry of mostly Chinese characters.

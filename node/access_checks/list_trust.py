@@ -237,7 +237,7 @@ def _build_report_error(core: CoalitionCore, version: Version, state: str) -> Re
             hint = "Rerun the step that stored it. If only `--list` maintains the list now, delete the stored copy."
         elif not run.is_adoption:
             # Writing the list again would lose the entries that someone added by hand.
-            hint += f" To use the stored list instead, run `comity adopt {quote_for_shell(name)}`."
+            hint += f" To use the stored list of a Dagster asset instead, run `comity adopt {quote_for_shell(name)}`."
     return RequestRefusedError(STALE_LIST, message, 409, hint)
 
 
@@ -247,8 +247,8 @@ def _require_no_failed_update(core: CoalitionCore, home: NodeDirectory, version:
     if was_missed or has_failed_rewrite(core, version):
         name = format_local_asset_name(core, version.body.asset)
         message = (
-            f"The last attempt to update the list {name}, or one of its sources, failed, so its record may be out"
-            " of date."
+            f"The last attempt to update the list {name} failed, or one of its sources has since failed or changed, so"
+            " its record may be out of date."
         )
         raise RequestRefusedError(STALE_LIST, message, 409, _advise_refresh(core, version))
 

@@ -22,7 +22,9 @@ from comity.node.client.export_schemas import REVIEW_COMMAND
 from comity.node.client.problems import LISTED_NAMES_MAX
 from comity.node.client.step_schemas import CodedReason, ProjectPolicyFiles, StepRequest
 from comity.node.coalition.governance_files import PolicySource, read_policy
+from comity.node.coalition.policy_mistakes import require_unshadowed_settings
 from comity.node.coalition.protections import GOVERN_PHRASE, PolicyComparison
+from comity.node.coalition.shadowed_exports import find_bypassed_filters
 from comity.node.coalition.typo_warnings import AssetTypo, AssetTypoDetector
 from comity.node.core.core import CoalitionCore
 from comity.node.core.covered_assets import CoalitionCoverage
@@ -228,6 +230,10 @@ def _describe_added_protections(
         resolve_asset_id(core, name) for name in {read.asset for read in step.inputs}
     )
     outputs = _list_output_assets(core, step)
+    entries = [comparison.after.find_entry(asset) for asset in outputs]
+    for export, message in find_bypassed_filters(comparison.before, comparison.after):
+        if export in entries:
+            yield message
     # Stricter limits on a list protect the outputs that are filtered with it.
     bundles = [bundle for coalition in core.coalitions.list_active_cores() for bundle in coalition.policies]
     filters = (
@@ -295,12 +301,7 @@ def _compare_with_published(
     source = _compile_policy(texts.path, tuple(texts.files.items()))
     cores = sorted(cores, key=lambda core: not core.is_sole_member)
     if isinstance(source, str):
-        problem = (
-            f"The policy in {texts.path} is not active because it has an error: {source.removesuffix('.')}"
-        )
-        return _UnpublishedEdit(
-            problem, f"Fix the error and run `{_format_publish_command(cores[0])}`", cores[0].is_sole_member
-        )
+        return _describe_invalid_policy(texts, source, cores[0])
     if any(
         source.policy.is_same_as(stored_policy.policy) for core in cores for stored_policy in core.policies
     ):
@@ -326,6 +327,11 @@ def _compare_with_published(
         core for core in cores if source.name in _get_epoch_policies(core, core.record_set.epoch.body)
     )
     core = next(cores_with_policy, cores[0])
+    try:
+        # A comparison wouldn't show what such a setting was meant to withhold.
+        require_unshadowed_settings(source)
+    except ConfigError as exc:
+        return _describe_invalid_policy(texts, str(exc), core)
     empty = msgspec.structs.replace(source.policy, assets=(), releases=())
     published_policy = _get_epoch_policies(core, core.record_set.epoch.body).get(source.name, empty)
     problem = f"The policy in {texts.path} has unpublished changes"
@@ -335,6 +341,12 @@ def _compare_with_published(
     return _UnpublishedEdit(
         problem, fix, core.is_sole_member, PolicyComparison(published_policy, source.policy)
     )
+
+
+def _describe_invalid_policy(texts: ProjectPolicyFiles, error: str, core: CoalitionCore) -> _UnpublishedEdit:
+    problem = f"The policy in {texts.path} is not active because it has an error: {error.removesuffix('.')}"
+    fix = f"Fix the error and run `{_format_publish_command(core)}`"
+    return _UnpublishedEdit(problem, fix, core.is_sole_member)
 
 
 @lru_cache(maxsize=16)

@@ -49,6 +49,8 @@ class FilterListValues:
     """
     has_numbers: bool = True
     """Whether the list may have IDs that consist only of digits."""
+    column: str = ""
+    """The list's ID column."""
 
 
 @dataclass(frozen=True, slots=True)

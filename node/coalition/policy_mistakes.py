@@ -115,7 +115,7 @@ def require_effective_settings(
     Raises:
         `ConfigError`: if a setting would have no effect.
     """
-    document = source.lines.document
+    require_unshadowed_settings(source)
     entries = source.policy.list_entries()
     classes = {column.column_class for entry in entries for column in entry.list_column_classes()}
 
@@ -125,15 +125,21 @@ def require_effective_settings(
         return AssetProtections.from_rules(source.policy.rules, entries[position], asset, classes).dropped
 
     for setting in source.lines:
-        entry = entries[setting.position]
+        if setting.verb in REPLACEMENT_SETTINGS:
+            assets = forecast_assets(entries[setting.position])
+            _require_column_not_dropped(source, setting, assets, get_dropped_classes)
+
+
+def require_unshadowed_settings(source: PolicySource) -> None:
+    """Raise `ConfigError` if a setting never applies, because an earlier entry matches all of its entry's assets."""
+    entries = source.policy.list_entries()
+    for setting in source.lines:
         if (shadowing_entry := _find_shadowing_entry(entries, setting.position)) is not None:
             text = (
                 f"this setting never applies, because the earlier entry {shadowing_entry.pattern} matches first. Move"
                 " this entry above it."
             )
-            raise document.build_error(setting.key, text)
-        if setting.verb in REPLACEMENT_SETTINGS:
-            _require_column_not_dropped(source, setting, forecast_assets(entry), get_dropped_classes)
+            raise source.lines.document.build_error(setting.key, text)
     _require_unshadowed_entries(source)
 
 

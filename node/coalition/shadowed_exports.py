@@ -1,4 +1,4 @@
-"""Finds export patterns that earlier policy entries shadow, for `publish`, `lint`, and `review`."""
+"""Finds export patterns and row filters that earlier policy entries shadow, for `publish`, `lint`, and `review`."""
 
 from __future__ import annotations
 
@@ -6,8 +6,10 @@ from collections.abc import Collection, Iterator
 from typing import TYPE_CHECKING
 
 from comity.node.client.export_schemas import OUTGOING
+from comity.node.coalition.protections import AssetProtections, build_example_asset_ids
 from comity.node.coalition.warnings import FileWarning, build_key_warning
 from comity.node.derived_state.export_entries import EXCEPTION, is_export_entry
+from comity.protocol.decision_inputs.value_obligations import ROW_FILTERS
 from comity.protocol.serialization.identifiers import (
     are_patterns_overlapping,
     is_pattern_within,
@@ -17,7 +19,8 @@ from comity.protocol.serialization.name_escaping import AssetName, unescape_asse
 
 if TYPE_CHECKING:
     from comity.node.coalition.governance_files import PolicySource
-    from comity.protocol.bodies.governance import AssetRule
+    from comity.protocol.bodies.governance import AssetRule, Policy
+    from comity.protocol.bodies.outcome import Obligation
 
 
 def _can_shadow(entry: AssetRule) -> bool:
@@ -59,3 +62,33 @@ def find_shadowed_exports(source: PolicySource, assets: Collection[str] = ()) ->
                 f'if they are exports, remove the earlier entries or set their data_class to "{OUTGOING}"; if they are'
                 f' deliberately internal, set it to "{EXCEPTION}"',
             )
+
+
+def find_bypassed_filters(before: Policy, after: Policy) -> Iterator[tuple[AssetRule, str]]:
+    """Yield each export's entry that lacks a row filter that a later, broader entry has gained, with a message."""
+    for position, broad in enumerate(after.assets):
+        exports = [
+            entry
+            for entry in after.assets[:position]
+            if is_export_entry(entry) and is_pattern_within(entry.pattern, broad.pattern)
+        ]
+        if not exports:
+            continue
+        earlier = _list_row_filters(before, broad.pattern)
+        gained = [each for each in _list_row_filters(after, broad.pattern) if each not in earlier]
+        for export in exports if gained else ():
+            if not all(each in _list_row_filters(after, export.pattern) for each in gained):
+                message = (
+                    f"The new row filter of {unescape_asset_names(broad.pattern)} doesn't apply to"
+                    f" {unescape_asset_names(export.pattern)}, whose own entry matches first. Add the filter to that"
+                    " entry too"
+                )
+                yield export, message
+
+
+def _list_row_filters(policy: Policy, pattern: str) -> list[Obligation]:
+    asset = build_example_asset_ids(pattern)[0]
+    if (entry := policy.find_entry(asset)) is None:
+        return []
+    obligations = AssetProtections.from_rules(policy.rules, entry, asset, ()).obligations
+    return [obligation for obligation in obligations if obligation.code in ROW_FILTERS]

@@ -285,4 +285,5 @@ def load_filter_list_values(
         spellings,
         padded_widths=list(widths),
         has_numbers=header.numbers or header.padded_widths is None,
+        column=header.column,
     )

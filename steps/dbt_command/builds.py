@@ -7,9 +7,11 @@ from functools import partial
 
 from comity.libraries.export_detection import get_dbt_folder, get_dbt_schema, suggest_export
 from comity.libraries.sql_tracing.dbt_manifest import get_dbt_subject_column
-from comity.node.client import CodedReason, PermittedOutput
+from comity.node.client import CodedReason, NodeError, PermittedOutput
 from comity.node.client.relation_schemas import InputRelation, RelationsRequest
 from comity.node.client.stored_data_schemas import BLOCKING_GAPS, PartitionName
+from comity.node.client.subject_client import fetch_permit_values
+from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS
 from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.dbt.file_writes import describe_model_code
 from comity.steps.dbt.governed_models import PermitEnforcer
@@ -23,7 +25,13 @@ from comity.steps.dbt.relation_rules import RelationRules
 from comity.steps.dbt.step_models import DbtModels, find_unsupported_model
 from comity.steps.dbt.step_plan import fetch_step_relations
 from comity.steps.dbt_command.task import DbtTask, log_to_dbt
-from comity.steps.lifecycle.errors import StepRefused, WriteRefused, translate_store_errors
+from comity.steps.lifecycle.errors import (
+    DENIAL_ERRORS,
+    StepRefused,
+    WriteRefused,
+    translate_node_error,
+    translate_store_errors,
+)
 from comity.steps.lifecycle.permit_requests import PERMITTED_OUTCOMES
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.lifecycle.stored_lists import (
@@ -166,7 +174,31 @@ def _compare_filter_lists(task: DbtTask, step: StepLifecycle) -> None:
         name = AssetName.from_id(asset).path
         if (source := task.project.ids.get(name, "")) in task.manifest.sources:
             recorded = RecordedList(step.client, step.response, asset)
-            step.input_facts.lists[name] = recorded.compare(partial(find_copies, source, recorded))
+            state = recorded.compare(partial(find_copies, source, recorded))
+            if state != "differs" and _is_source_ahead_of_list(task, step, source, asset):
+                state = "differs"
+            step.input_facts.lists[name] = state
+
+
+def _is_source_ahead_of_list(task: DbtTask, step: StepLifecycle, source: str, asset: str) -> bool:
+    names = (asset, AssetName.from_id(asset).path)
+    filters = {
+        (obligation.code, str(obligation.parameters["list"]))
+        for output in step.response.outputs
+        for obligation in output.obligations
+        if obligation.code in LIST_FILTERS and obligation.parameters["list"] in names
+    }
+    # A preview's warehouse may differ from production's.
+    if not filters or step.response.apart:
+        return False
+    try:
+        values = fetch_permit_values(step.client, step.response.intent)
+    except DENIAL_ERRORS:
+        # Starting the step repeats the request, and reports the cause.
+        return False
+    except NodeError as exc:
+        raise translate_node_error(StepRefused, f"Cannot verify the list {asset}", exc) from exc
+    return any(task.has_unrecorded_exclusions(source, code, name, values) for code, name in filters)
 
 
 def _report_verified_read(step: StepLifecycle, asset: str, content: MeasuredVersion) -> None:

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from comity.node.client.model_lineage import ModelLineage
+from comity.node.client.permit_values import PermitValues
 from comity.node.client.stored_data_schemas import Relation
 from comity.protocol.serialization.identifiers import sha256
 from comity.steps.dbt.internals import describe_manifest, get_task_adapter, list_selected_relations
@@ -76,6 +77,12 @@ class DbtTask:
         """Hash a source's table in the same way as a record of this media type, or return `None` if that fails."""
         with self.adapter.connection_named("comity"):
             return hash_source_table(self.adapter, self.manifest.sources[source], media_type)
+
+    def has_unrecorded_exclusions(self, source: str, code: str, name: str, values: PermitValues) -> bool:
+        from comity.steps.dbt.list_sources import has_unrecorded_exclusions
+
+        with self.adapter.connection_named("comity"):
+            return has_unrecorded_exclusions(self.adapter, self.manifest.sources[source], code, name, values)
 
     @property
     def reads_all_rows(self) -> bool:

@@ -24,6 +24,7 @@ import numpy as np
 from comity.libraries.data_subjects.subject_index import (
     LIST_HASH_BYTES,
     canonicalize_subject,
+    list_contained_ids,
     normalize_spelling,
 )
 from comity.node.client import PermittedOutput, WithheldData
@@ -610,6 +611,7 @@ def build_row_filter(
             if plain != texts:
                 listed |= is_listed(plain)
             texts = plain
+            listed |= _flag_cells_with_listed_ids(texts, is_listed)
         ids = pa.array(texts, pa.large_string()).fill_null("")
         mismatched = ~listed & flag_listed_with_other_zeros(ids, value_list.padded_widths, is_listed)
         if mismatched.any() and on_mismatch != "remove_rows":
@@ -624,6 +626,23 @@ def build_row_filter(
         return pc.or_(already_met, pc.and_(pc.not_equal(ids, ""), pa.array(is_allowed)))
 
     return compute_keep_mask
+
+
+def _flag_cells_with_listed_ids(
+    texts: Sequence[bytes | None], is_listed: Callable[[list[bytes]], Any]
+) -> Any:
+    """Return a NumPy mask of the cells that have a listed ID next to a note or another ID."""
+    cells = pa.array(texts, pa.large_string()).fill_null("")
+    positions: list[int] = []
+    parts: list[bytes] = []
+    for position in pc.indices_nonzero(pc.match_substring_regex(cells, "[ ;,|/(<*]")).to_pylist():
+        for part in list_contained_ids(cells[position].as_py()):
+            positions.append(position)
+            parts.append(part.encode())
+    found = np.zeros(len(texts), bool)
+    if parts:
+        found[np.array(positions)[is_listed(parts)]] = True
+    return found
 
 
 def _require_comparable_with_list(

@@ -68,7 +68,7 @@ from comity.node.coalition.policy_mistakes import (
     require_known_classes,
 )
 from comity.node.coalition.protections import PolicyComparison, build_example_asset_ids
-from comity.node.coalition.shadowed_exports import find_shadowed_exports
+from comity.node.coalition.shadowed_exports import find_bypassed_filters, find_shadowed_exports
 from comity.node.coalition.shared_policy_file import is_safe_folder_name, regenerate_policy_files
 from comity.node.coalition.signed_successors import record_new_draft
 from comity.node.derived_state.list_settings import list_limited_assets
@@ -138,6 +138,9 @@ def publish_project_policy(
                     (losses if is_weakened else concerns).append(describe_loss(change.asset, change.lost))
             if source.name in before:
                 losses += _describe_widened_rules(before[source.name], source)
+                losses += (
+                    message for _, message in find_bypassed_filters(before[source.name], source.policy)
+                )
         _add_derived_tables(signing, draft_spec, effects, losses)
         typos = find_column_typos(at, sources, assets)
         identity = signing.load_organization_identity(at.organization_key, current.coalition)

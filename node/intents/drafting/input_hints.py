@@ -8,6 +8,7 @@ from comity.node.client.problems import format_truncated_list
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import has_preview_version, list_effective_heads
 from comity.node.derived_state.assets import format_local_asset_name
+from comity.node.derived_state.filter_lists import list_lists_in_use
 from comity.node.messages.escaping import quote_for_shell
 
 
@@ -55,6 +56,11 @@ def format_missing_input_hint(
         return (
             "Ask the member that writes this asset to start its node or to materialize the asset in a"
             " governed step."
+        )
+    if asset in list_lists_in_use(core):
+        return (
+            "Write the list with `comity.step` or a Dagster asset first. In a Dagster project, you can instead run"
+            f" `comity adopt {quote_for_shell(format_local_asset_name(core, asset))}`. dbt can't write or adopt a list."
         )
     own_assets = [
         name

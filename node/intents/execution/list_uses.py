@@ -44,6 +44,7 @@ from comity.node.derived_state.versions import list_records_across_coalitions
 from comity.node.intents.drafting.credentials_and_tickets import predict_environment
 from comity.node.intents.drafting.drafts import is_about_existing_data, resolve_output_asset_ids
 from comity.node.intents.drafting.filter_lists import find_filter_list_version
+from comity.node.intents.execution.missed_list_updates import note_changed_list_source
 from comity.node.messages.escaping import quote_if_needed
 from comity.node.node_dir.list_baselines import (
     ListBaseline,
@@ -160,6 +161,8 @@ def track_new_versions(core: CoalitionCore, home: NodeDirectory, version_ids: Se
             if used := find_filter_list_version(core, body.intent, asset):
                 _record_use(core, home, used[1].body, [body.asset])
         _note_renamed_lists(core, home, body)
+        for each in core.record_set.get_all(version_ids, MaterializationRecord):
+            note_changed_list_source(core, home, each.body)
         if not body.subjects or body.partition or body.asset not in find_opt_out_lists(core):
             return []
         loss = find_list_loss(core, home, _load_history(core, home, body.asset), body)

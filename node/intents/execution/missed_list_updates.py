@@ -1,4 +1,4 @@
-"""Remembers that a filter list missed an update, because its step got no permit, or one of its sources failed.
+"""Remembers that a filter list missed an update, because its step got no permit, or a source failed or changed.
 
 The list's own step leaves no start record then, although the list's latest record may lack someone's decision.
 `node/access_checks/list_trust.py` therefore distrusts that record until the list is written again.
@@ -7,6 +7,8 @@ The list's own step leaves no start record then, although the list's latest reco
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
+from functools import lru_cache
+from typing import TypeAlias
 
 from msgspec.structs import replace
 
@@ -19,12 +21,16 @@ from comity.node.derived_state.filter_lists import (
     get_filter_list_ids,
     list_lists_in_use,
 )
+from comity.node.derived_state.list_limits import find_list_limits
 from comity.node.intents.drafting.credentials_and_tickets import predict_environment
 from comity.node.intents.drafting.drafts import is_about_existing_data, resolve_output_asset_ids
 from comity.node.node_dir.list_baselines import ListHistory, read_list_histories, write_list_histories
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.serialization.identifiers import PRODUCTION
+
+_SourceVersions: TypeAlias = dict[str, set[tuple[str, bytes]]]
+"""The partition and the content digest of each version that was read, by asset ID."""
 
 
 def note_refused_lists(
@@ -49,27 +55,56 @@ def note_failed_list_sources(core: CoalitionCore, home: NodeDirectory, failed: C
         return
     missed = set[str]()
     for asset in list_lists_in_use(core):
-        for source in _list_sources(core, asset).intersection(failed):
-            # A table that the list filters couldn't be retried otherwise.
-            if asset not in get_filter_list_ids(core, find_current_list_obligations(core, source)):
-                missed.add(asset)
+        # A table that the list filters couldn't be retried otherwise.
+        sources = _list_source_versions(core, asset).keys() & failed
+        if any(not _is_filtered_with(core, source, asset) for source in sources):
+            missed.add(asset)
     if missed:
         _mark_lists(core, home, missed)
 
 
-def _list_sources(core: CoalitionCore, asset: str) -> set[str]:
-    """Return the IDs of the other assets in the lineage of a list's latest version."""
-    sources = set[str]()
+def note_changed_list_source(core: CoalitionCore, home: NodeDirectory, new: MaterializationRecord) -> None:
+    """Mark the lists that are derived from other contents of a production asset that has just been written."""
+    missed = set[str]()
+    for asset in list_lists_in_use(core):
+        sources = _list_source_versions(core, asset)
+        if new.asset not in sources:
+            continue
+        if new.content.media_type and (new.partition, new.content.digest) in sources[new.asset]:
+            continue
+        # `max_age` says how far a list may lag. A list that is downstream of its own filter always lags by one run.
+        may_lag = find_list_limits(core, asset).max_age_s is not None
+        if not may_lag and not any(_is_filtered_with(core, source, asset) for source in sources):
+            missed.add(asset)
+    if missed:
+        _mark_lists(core, home, missed)
+
+
+def _is_filtered_with(core: CoalitionCore, asset: str, filter_list: str) -> bool:
+    return filter_list in get_filter_list_ids(core, find_current_list_obligations(core, asset))
+
+
+def _list_source_versions(core: CoalitionCore, asset: str) -> _SourceVersions:
+    """Return the other assets in the lineage of a list's latest version."""
+    sources: _SourceVersions = {}
     for coalition, latest in find_latest_list_records(core, asset, PRODUCTION):
-        pending = [latest]
-        while pending:
-            inputs = coalition.record_set.get_all(pending.pop().body.inputs, MaterializationRecord)
-            for version in inputs:
-                # One version stands for all of an asset's partitions.
-                if version.body.asset not in sources:
-                    sources.add(version.body.asset)
-                    pending.append(version)
-    return sources - {asset}
+        sources |= _trace_sources(coalition, latest.id)
+    sources.pop(asset, None)
+    return sources
+
+
+@lru_cache(maxsize=64)
+def _trace_sources(core: CoalitionCore, version_id: bytes) -> _SourceVersions:
+    sources: _SourceVersions = {}
+    pending = list(core.record_set.get_all([version_id], MaterializationRecord))
+    while pending:
+        for version in core.record_set.get_all(pending.pop().body.inputs, MaterializationRecord):
+            body = version.body
+            # One version's lineage stands for that of all of an asset's partitions.
+            if body.asset not in sources:
+                pending.append(version)
+            sources.setdefault(body.asset, set()).add((body.partition, body.content.digest))
+    return sources
 
 
 def _mark_lists(core: CoalitionCore, home: NodeDirectory, lists: Iterable[str]) -> None:

@@ -16,7 +16,7 @@ from dagster_runs import NO_COMPUTE_LOGS
 
 pytestmark = pytest.mark.slow
 
-MODULES_MAX = 188
+MODULES_MAX = 190
 """Modules of Comity in a step's process. Each costs about a millisecond. Raise this only if steps need more."""
 NOT_NEEDED = (
     "cedarpy",

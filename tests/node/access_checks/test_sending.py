@@ -264,6 +264,36 @@ def test_failed_source_of_a_list_stops_its_exports(shop, failing, is_stopped):
     assert shop.write("feed") == [2, 3, 4]
 
 
+@pytest.mark.parametrize(
+    ("list_entry", "other_inputs", "is_stopped"),
+    [("", [], True), ('max_age = "1d"', [], False), ("", ["table"], False)],
+)
+def test_changed_source_of_a_list_stops_its_exports(shop, list_entry, other_inputs, is_stopped):
+    def write_source(*ids):
+        with open_step(shop.node, outputs=["raw"]) as step:
+            step.write("raw", pd.DataFrame({"id": ids}))
+
+    def rebuild_list():
+        with open_step(shop.node, inputs=["raw", *other_inputs], outputs=[PEOPLE]) as step:
+            step.write("people", step.read("raw"))
+
+    shop.start(list_entry=list_entry)
+    shop.write("table")
+    write_source(1)
+    rebuild_list()
+    write_source(1)
+    assert shop.write("feed") == [2, 3, 4]
+
+    write_source(1, 2)
+    if is_stopped:
+        assert list_codes(shop.write, "feed") == STALE
+        assert shop.upload("feed") == STALE
+    else:
+        assert shop.write("feed") == [2, 3, 4]
+    rebuild_list()
+    assert shop.write("feed") == [3, 4]
+
+
 def test_refused_test_of_a_list_stops_nothing(shop, monkeypatch):
     shop.start()
     with monkeypatch.context() as patch:
@@ -820,7 +850,23 @@ def test_rename_and_join_are_refused_in_other_settings(shop, setting):
 
 @pytest.mark.parametrize(
     "entry",
-    ["2;web", "2 # by phone", "2, called", "2 (letter)", "2;3", "2 3", "2/3", "2;", "#2", "2*", "=2", "(2)"],
+    [
+        "2;web",
+        "2 # by phone",
+        "2, called",
+        "2 (letter)",
+        "2;3",
+        "2 3",
+        "2/3",
+        "2;",
+        "#2",
+        "2*",
+        "=2",
+        "(2)",
+        "1.002",
+        "2id",
+        "a@example.org/b@example.org",
+    ],
 )
 def test_list_with_a_note_after_an_id_stops_its_exports(shop, entry):
     shop.start(listed=("1", entry))
@@ -833,6 +879,15 @@ def test_list_with_a_note_after_an_id_stops_its_exports(shop, entry):
 def test_list_in_which_most_ids_have_a_note_stops_its_exports(shop, listed):
     shop.start(listed=listed)
     assert list_codes(shop.write, "feed") == STALE
+
+
+def test_cell_with_a_listed_id_among_other_text_is_removed(shop):
+    shop.start(listed=["7", "ann@example.org"], feed=f"internal\n{OPT_OUTS}")
+    removed = ["7 (old)", "8;7", "7*", "bo@example.org; ann@example.org", "Ann@example.org (home)"]
+    kept = ["8", "17 (old)", "8;9", "2024/7", "flat 7", "joann@example.org (home)"]
+    with open_step(shop.node, outputs=["feed"]) as step:
+        step.write("feed", pd.DataFrame({"id": removed + kept}))
+    assert list(pd.read_parquet(shop.folder / "feed.parquet")["id"]) == kept
 
 
 @pytest.mark.quick

@@ -132,3 +132,28 @@ def test_imported_list_is_not_reported_as_unclassified(shop, caplog):
     )
     assert read_sent_rows()["id"] == ["007", "9"]
     assert "unclassified" not in result.output + result.errors + caplog.text
+
+
+def write_project_policy(text):
+    Path("comity").mkdir(exist_ok=True)
+    Path("comity/policy.toml").write_text(text.replace('rules = "policy.cedar"\n', ""))
+
+
+def test_unpublished_filter_in_a_repeated_entry_stops_the_export(shop):
+    shop.start()
+    entry = (
+        '[[assets]]\npattern = "*/exports/vendor"\ndata_class = "outgoing"\nwithout_flagged = ["region"]\n'
+    )
+    write_project_policy(build_export_policy(VENDOR) + entry)
+    assert shop.list_refusal_codes() == ["rules_not_published"]
+
+
+def test_filter_that_misses_an_export_with_its_own_entry_must_be_accepted(shop):
+    shop.start()
+    broad = 'pattern = "*/exports/**"\n'
+    write_project_policy(build_export_policy(VENDOR).replace(broad, f'{broad}without_flagged = ["region"]\n'))
+    assert shop.list_refusal_codes() == ["rules_not_published"]
+
+    assert "--accept-loss" in shop.node.run_for_output("policy", "publish", "--yes", status=2)
+    shop.node.comity("policy", "publish", "--accept-loss")
+    shop.export()
