@@ -22,7 +22,7 @@ from comity.node.client.export_schemas import REVIEW_COMMAND
 from comity.node.client.problems import LISTED_NAMES_MAX
 from comity.node.client.step_schemas import CodedReason, ProjectPolicyFiles, StepRequest
 from comity.node.coalition.governance_files import PolicySource, read_policy
-from comity.node.coalition.policy_mistakes import require_unshadowed_settings
+from comity.node.coalition.policy_mistakes import require_member_prefixes, require_unshadowed_settings
 from comity.node.coalition.protections import GOVERN_PHRASE, PolicyComparison
 from comity.node.coalition.shadowed_exports import find_bypassed_filters
 from comity.node.coalition.typo_warnings import AssetTypo, AssetTypoDetector
@@ -230,9 +230,9 @@ def _describe_added_protections(
         resolve_asset_id(core, name) for name in {read.asset for read in step.inputs}
     )
     outputs = _list_output_assets(core, step)
-    entries = [comparison.after.find_entry(asset) for asset in outputs]
+    patterns = {entry.pattern for entry in map(comparison.after.find_entry, outputs) if entry is not None}
     for export, message in find_bypassed_filters(comparison.before, comparison.after):
-        if export in entries:
+        if export.pattern in patterns:
             yield message
     # Stricter limits on a list protect the outputs that are filtered with it.
     bundles = [bundle for coalition in core.coalitions.list_active_cores() for bundle in coalition.policies]
@@ -330,6 +330,7 @@ def _compare_with_published(
     try:
         # A comparison wouldn't show what such a setting was meant to withhold.
         require_unshadowed_settings(source)
+        require_member_prefixes(source, core.record_set.epoch.members.values())
     except ConfigError as exc:
         return _describe_invalid_policy(texts, str(exc), core)
     empty = msgspec.structs.replace(source.policy, assets=(), releases=())

@@ -25,14 +25,14 @@ from comity.node.coalition.class_typos import (
 from comity.node.coalition.entry_settings import REPLACEMENT_SETTINGS, EntrySetting
 from comity.node.coalition.governance_files import PolicySource
 from comity.node.coalition.protections import AssetProtections, build_example_asset_ids, get_column_classes
-from comity.protocol.bodies.governance import AssetRule, Policy
+from comity.protocol.bodies.governance import AssetRule, Member, Policy
 from comity.protocol.decision_inputs.column_classes import (
     compute_policy_column_key,
     list_name_and_wildcard_keys,
 )
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import is_pattern_within
-from comity.protocol.serialization.name_escaping import escape_column_name
+from comity.protocol.serialization.name_escaping import escape_column_name, unescape_asset_names
 from comity.protocol.serialization.toml_document import suggest_closest_name
 from comity.protocol.serialization.toml_values import quote_toml_string
 
@@ -141,6 +141,20 @@ def require_unshadowed_settings(source: PolicySource) -> None:
             )
             raise source.lines.document.build_error(setting.key, text)
     _require_unshadowed_entries(source)
+
+
+def require_member_prefixes(source: PolicySource, members: Iterable[Member]) -> None:
+    """Raise `ConfigError` if a setting never applies, because its entry's pattern lacks the leading `*/`."""
+    namespaces = {namespace for member in members for namespace in member.namespaces}
+    entries = source.policy.list_entries()
+    for setting in source.lines:
+        pattern = entries[setting.position].pattern
+        first = pattern.partition("/")[0]
+        # Another domain may belong to a member that joins later.
+        if first not in namespaces and "." not in first and "*" not in first:
+            corrected = quote_toml_string(f"*/{unescape_asset_names(pattern)}")
+            text = f"this setting never applies, because {first} is not a member. Set pattern = {corrected}."
+            raise source.lines.document.build_error(setting.key, text)
 
 
 def _find_shadowing_entry(entries: Sequence[AssetRule], position: int) -> AssetRule | None:

@@ -48,7 +48,7 @@ from comity.node.clock import DAY_S
 from comity.node.coalition.cards import read_card
 from comity.node.coalition.coalition_file import CoalitionFile, write_coalition_file
 from comity.node.coalition.column_typos import is_protection_misspelled
-from comity.node.coalition.epoch_signing import sign_draft
+from comity.node.coalition.epoch_signing import decode_epoch, sign_draft
 from comity.node.coalition.epoch_view import get_epoch_policies, get_epoch_taxonomy, list_draft_changes
 from comity.node.coalition.governance_files import (
     NamedPolicy,
@@ -66,6 +66,7 @@ from comity.node.coalition.policy_mistakes import (
     AssetForecast,
     require_effective_settings,
     require_known_classes,
+    require_member_prefixes,
 )
 from comity.node.coalition.protections import PolicyComparison, build_example_asset_ids
 from comity.node.coalition.shadowed_exports import find_bypassed_filters, find_shadowed_exports
@@ -127,6 +128,7 @@ def publish_project_policy(
             require_known_classes(
                 source, [other.policy for other in policies if other is not source], before.values()
             )
+            require_member_prefixes(source, decode_epoch(current.epochs[-1]).members)
             require_effective_settings(
                 source, cache(partial(_predict_permits, signing, draft_spec, source.policy, assets))
             )

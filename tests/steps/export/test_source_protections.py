@@ -139,19 +139,21 @@ def write_project_policy(text):
     Path("comity/policy.toml").write_text(text.replace('rules = "policy.cedar"\n', ""))
 
 
-def test_unpublished_filter_in_a_repeated_entry_stops_the_export(shop):
+@pytest.mark.parametrize("pattern", ["*/exports/vendor", "exports/vendor"])
+def test_filter_that_never_applies_stops_the_export_and_is_not_published(shop, pattern):
     shop.start()
-    entry = (
-        '[[assets]]\npattern = "*/exports/vendor"\ndata_class = "outgoing"\nwithout_flagged = ["region"]\n'
-    )
-    write_project_policy(build_export_policy(VENDOR) + entry)
+    entry = f'[[assets]]\npattern = "{pattern}"\ndata_class = "outgoing"\nwithout_flagged = ["region"]\n'
+    write_project_policy(build_export_policy() + entry)
     assert shop.list_refusal_codes() == ["rules_not_published"]
+    assert "without_flagged" in shop.node.run_for_output("policy", "publish", "--accept-loss", status=2)
 
 
 def test_filter_that_misses_an_export_with_its_own_entry_must_be_accepted(shop):
-    shop.start()
+    classes = '[column_classes]\npersonal = ["email"]\n'
+    shop.start(more=classes)
+    policy = build_export_policy(more=classes)
     broad = 'pattern = "*/exports/**"\n'
-    write_project_policy(build_export_policy(VENDOR).replace(broad, f'{broad}without_flagged = ["region"]\n'))
+    write_project_policy(policy.replace(broad, f'{broad}without_flagged = ["region"]\n'))
     assert shop.list_refusal_codes() == ["rules_not_published"]
 
     assert "--accept-loss" in shop.node.run_for_output("policy", "publish", "--yes", status=2)
