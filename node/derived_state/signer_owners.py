@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import TYPE_CHECKING
 
 from comity.attestation.authority.credentials import CredentialChain, verify_credential_chain
 from comity.attestation.evaluation.approvals import list_approvers
@@ -15,11 +16,14 @@ from comity.attestation.evaluation.step_signers import (
     list_counted_classes,
     list_other_owners,
 )
-from comity.node.core.core import CoalitionCore
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, PartitionGroup
 from comity.protocol.bodies.governance import OwnerPolicy
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.serialization.verified import AnyRecord, VerifiedRecord, filter_by_body_type
+
+if TYPE_CHECKING:
+    # `comity verify` imports this module, and must work without the `node` extra.
+    from comity.node.core.core import CoalitionCore
 
 
 def find_approver_problem(core: CoalitionCore, intent: VerifiedRecord[Intent], chain: CredentialChain) -> str:

@@ -129,7 +129,7 @@ class StartingNodeClient:
         if response is None:
             raise NodeNotRunningError("nobody listens")
         counts = {"quorum": 2, "reachable": 2, "members": [{"self": True}, {"self": False}]}
-        return {"governance_complete": True, "quorum_reachable": True, **counts, **response}
+        return {"governance_complete": True, "quorum_reachable": True, "log": None, **counts, **response}
 
 
 def test_waiting_for_status_also_waits_for_node_startup(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -146,7 +146,7 @@ async def test_policy_is_checked_against_assets_known_to_node(
         await submit_step(node, build_step_request("plain/visits"))
 
         draft_result = (
-            await run_cli(node, "policy", "publish", policy, "--out", temp_dir / "next.toml")
+            await run_cli(node, "policy", "publish", policy, "--accept-loss", "--out", temp_dir / "next.toml")
         ).output
         for text in ((await run_cli(node, "policy", "lint", policy)).output, draft_result):
             assert "*/plain/vists doesn't match any asset known to the node" in text
@@ -334,7 +334,7 @@ def test_draft_warns_about_newly_shared_assets(temp_dir: Path, monkeypatch: pyte
     )
     home = in_process_nodes.create_coalition(temp_dir, (NORTH,))[NORTH]
     run_comity("policy", "template", temp_dir / "new")
-    arguments = ("policy", "publish", temp_dir / "new/policy.toml", "--home", home.path)
+    arguments = ("policy", "publish", temp_dir / "new/policy.toml", "--accept-loss", "--home", home.path)
     assert "Shared." in run_comity(*arguments, "--out", temp_dir / "next.toml").output
 
 

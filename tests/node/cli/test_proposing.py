@@ -164,6 +164,7 @@ class FakeSigningContext:
             "shared": 0,
             "shared_first": [],
             "intents": 1,
+            "missing_evidence": 0,
         }
 
 
@@ -181,6 +182,7 @@ def test_new_member_signatures_are_listed_separately_from_quorum() -> None:
         "signed": [BOARD, NORTH, "new.example"],
         "missing": [SOUTH],
         "needed": 3,
+        "awaited": [],
         "declined": {},
         "yours": False,
         "changes": [{"what": "joins", "member": "new.example", "message": "new.example joins"}],

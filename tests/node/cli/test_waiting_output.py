@@ -14,6 +14,7 @@ ROW: dict[str, Any] = {
     "intent": "ab" * 32,
     "member": NORTH,
     "standing": "held",
+    "own_vote": "",
     "requester": f"spiffe://{NORTH}/automation/dagster",
     "purpose": "care",
     "realm": "preview/trial",
