@@ -93,6 +93,7 @@ class Study:
     manifest: dict[str, Any]
 
     def comity(self, command: str, home: str = "clinic") -> Any:
+        command = re.sub("^observe ", "audit-mode ", command)
         home_option = () if command.startswith("verify ") else ("--home", home)
         return run_comity(*command.format(**self.manifest["ids"]).split(), *home_option, "--json").json
 
@@ -175,7 +176,8 @@ def iter_missing_output(before: Any, now: Any, where: str = "") -> Iterator[str]
                 assert isinstance(now[key], str)
             elif key in now and not (key in FULLER and value == []):
                 yield from iter_missing_output(value, now[key], f"{where}.{key}")
-            elif key not in now:
+            # The manual never showed `log.headline`, which was a copy of the top-level field.
+            elif key not in now and f"{where}.{key}" != ".log.headline":
                 yield f"{where}.{key} is gone"
     elif isinstance(before, list) and isinstance(now, list) and len(before) == len(now):
         for pair in zip(before, now, strict=True):
@@ -301,8 +303,6 @@ def assert_outputs_unchanged(study: Study) -> None:
         for command, recorded_output in study.manifest["said"].items()
         for change in iter_missing_output(recorded_output, study.comity(command))
     ]
-    # The manual never showed this copy of the top-level field.
-    changes = [change for change in changes if not change.endswith(".log.headline is gone")]
     if study.release.name != NINTH:
         # Fields that only earlier releases printed may go. The values of the remaining fields come from stored data.
         changes = [change for change in changes if not change.endswith(" is gone")]

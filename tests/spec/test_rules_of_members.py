@@ -80,7 +80,15 @@ def test_member_refuses_to_sign_two_successors_of_one_epoch(temp_dir: Path) -> N
     # Nor does it draft one of its own then, by whichever command; nothing is written.
     assert "only one draft of each epoch" in draft_admission(temp_dir, south.path, "board.example", status=2)
     run_comity("policy", "template", temp_dir / "site")
-    published = ("policy", "publish", temp_dir / "site/policy.toml", "--out", temp_dir / "c.toml", "--json")
+    published = (
+        "policy",
+        "publish",
+        "--accept-loss",
+        temp_dir / "site/policy.toml",
+        "--out",
+        temp_dir / "c.toml",
+        "--json",
+    )
     refused = run_comity(*published, "--home", south.path, status=2)
     assert "only one draft of each epoch" in refused.json["error"]["message"]
     assert not (temp_dir / "c.toml").exists()
@@ -160,7 +168,7 @@ def test_signed_successor_is_persisted_before_signature_is_written(
     arguments = {
         "sign": ("coalition", "sign", draft, "--yes"),
         "admit": ("coalition", "admit", temp_dir / "institute/card.toml"),
-        "publish": ("policy", "publish", temp_dir / "site/policy.toml"),
+        "publish": ("policy", "publish", "--accept-loss", temp_dir / "site/policy.toml"),
     }[command]
     written: list[Path] = []
 

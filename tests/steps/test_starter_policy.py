@@ -69,7 +69,7 @@ def test_agent_credential_requires_the_rule_that_init_generates(harness):
     # Earlier releases didn't generate the rule.
     rules = Path("comity/policy.cedar")
     rules.write_text(rules.read_text().replace(AGENT_RULE, ""))
-    node.comity("policy", "publish", "comity/policy.toml", "--out", "epoch.toml")
+    node.comity("policy", "publish", "--accept-loss", "comity/policy.toml", "--out", "epoch.toml")
     node.comity("coalition", "join", "epoch.toml")
     run_comity(*issue, "--allow-personal")
     errors = run_comity(*issue, status=2).errors

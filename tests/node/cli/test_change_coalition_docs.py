@@ -210,13 +210,16 @@ class DocsScenario:
         }
 
 
+def add_policy_entry(policy: Path, pattern: str) -> None:
+    policy.write_text(f'{policy.read_text()}\n[[assets]]\npattern = "{pattern}"\ndata_class = "plain"\n')
+
+
 @pytest.fixture
 def scenario() -> Iterator[DocsScenario]:
     with ExitStack() as stack:
         members = stack.enter_context(run_organizations())
         directory = members[NORTH].home.parent
-        policy = directory / "site/policy.toml"
-        policy.write_text(policy.read_text().replace("*/plain/**", "*/counts/**"))
+        add_policy_entry(directory / "site/policy.toml", "*/counts/**")
         scenario = DocsScenario(members, OrganizationProcess(REGISTRY, directory / "registry"))
         stack.callback(scenario.close)
         yield scenario
@@ -234,8 +237,7 @@ def test_coalition_changes_work_as_documented(scenario: DocsScenario) -> None:
             build_in_force_lines(2),
         )
     )
-    file = scenario.you.home.parent / "site/policy.toml"
-    file.write_text(file.read_text().replace("*/counts/**", "*/totals/**"))
+    add_policy_entry(scenario.you.home.parent / "site/policy.toml", "*/totals/**")
     scenario.tell(build_console_block(POLICY_BY_BALLOT, build_in_force_lines(3)))
     scenario.admit()
     scenario.tell(

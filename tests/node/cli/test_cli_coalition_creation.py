@@ -133,6 +133,7 @@ def test_signer_sees_diff_and_superseded_rules_are_not_active(
     arguments = (
         "policy",
         "publish",
+        "--accept-loss",
         temp_dir / "site/policy.toml",
         "--home",
         node_dirs[NORTH].path,
@@ -144,7 +145,7 @@ def test_signer_sees_diff_and_superseded_rules_are_not_active(
     for text in (
         published,
         run_comity("coalition", "show", file).output,
-        run_comity("coalition", "sign", file, "--home", node_dirs[SOUTH].path).output,
+        run_comity("coalition", "sign", file, "--accept-loss", "--home", node_dirs[SOUTH].path).output,
     ):
         assert "~ rule main/quasi-identifiers" in text
         assert '- @id("quasi-identifiers") @mode("restrict")' in text
@@ -197,15 +198,30 @@ def test_draft_is_linted_against_taxonomy_and_classification(
         'unless { context.approvals.contains("data-steward") };\n'
     )
     replace_in_file(temp_dir / "site/policy.toml", 'data_class = "released"', 'data_class = "given"')
-    arguments = ("policy", "publish", temp_dir / "site/policy.toml", "--home", node_dirs[NORTH].path)
+    arguments = (
+        "policy",
+        "publish",
+        "--accept-loss",
+        temp_dir / "site/policy.toml",
+        "--home",
+        node_dirs[NORTH].path,
+    )
     output = run_comity(*arguments, "--out", temp_dir / "next.toml", "--json").json
-    assert ["released" in warning["message"] for warning in output["warnings"]] == [True]
+    findings = [warning for warning in output["warnings"] if isinstance(warning, dict)]
+    assert ["released" in finding["message"] for finding in findings] == [True]
     assert "warning: " in run_comity(*arguments, "--out", temp_dir / "again.toml").output
 
 
 def test_publish_rejects_unchanged_policy(temp_dir: Path, node_dirs: dict[str, NodeDirectory]) -> None:
     create_signed_coalition(temp_dir, node_dirs)
-    arguments = ("policy", "publish", temp_dir / "site/policy.toml", "--home", node_dirs[NORTH].path)
+    arguments = (
+        "policy",
+        "publish",
+        "--accept-loss",
+        temp_dir / "site/policy.toml",
+        "--home",
+        node_dirs[NORTH].path,
+    )
     result = run_comity(*arguments, "--out", temp_dir / "next.toml", status=2)
     assert "these policies are already active" in result.errors
     assert not (temp_dir / "next.toml").exists()
@@ -222,7 +238,7 @@ def test_overwriting_output_file_requires_force(temp_dir: Path, node_dirs: dict[
     out.write_text("mine\n")
     for arguments in (
         ("coalition", "admit", temp_dir / "uni/card.toml", *home),
-        ("policy", "publish", temp_dir / "site/policy.toml", *home),
+        ("policy", "publish", "--accept-loss", temp_dir / "site/policy.toml", *home),
         ("coalition", "sign", file, *home),
         ("coalition", "roots", *home),
     ):
@@ -351,7 +367,7 @@ def test_failed_join_leaves_files_unchanged(temp_dir: Path, node_dirs: dict[str,
     file = create_signed_coalition(temp_dir, node_dirs)
     next_file = draft_next_epoch_file(temp_dir, node_dirs)
     north, south = node_dirs.values()
-    run_comity("coalition", "sign", next_file, "--home", south.path)
+    run_comity("coalition", "sign", next_file, "--accept-loss", "--home", south.path)
     before = (north.coalition.read_bytes(), north.roots.read_bytes())
     north.get_token_path("operator").unlink()
     run_comity("coalition", "join", next_file, "--home", north.path, status=2)
@@ -370,7 +386,7 @@ def test_roots_are_kept_per_epoch_and_identical_for_all_members(
     north, south = node_dirs.values()
     first = north.roots.read_text()
     file = draft_next_epoch_file(temp_dir, node_dirs)
-    run_comity("coalition", "sign", file, "--home", south.path)
+    run_comity("coalition", "sign", file, "--accept-loss", "--home", south.path)
     # What people may write differently in their copies has no part in the roots.
     replace_in_file(file, 'name = "study"', 'name = "our study"')
     for home in (north, south):
@@ -434,7 +450,14 @@ def draft_next_epoch_file(directory: Path, node_dirs: dict[str, NodeDirectory], 
     replace_in_file(directory / "site/policy.cedar", '@mode("restrict")', f'@mode("{mode}")')
     file = directory / "next.toml"
     run_comity(
-        "policy", "publish", directory / "site/policy.toml", "--home", node_dirs[NORTH].path, "--out", file
+        "policy",
+        "publish",
+        "--accept-loss",
+        directory / "site/policy.toml",
+        "--home",
+        node_dirs[NORTH].path,
+        "--out",
+        file,
     )
     return file
 
@@ -455,7 +478,7 @@ def test_join_rejects_epoch_with_missing_signature(
         next_step_hint = f"Next, run `comity coalition sign {file} --home {home.path}`, then"
         assert (next_step_hint in result.errors) == (home == node_dirs[SOUTH])
         assert {path: path.read_bytes() for path in home.path.rglob("*") if path.is_file()} == before
-    run_comity("coalition", "sign", file, "--home", node_dirs[SOUTH].path)
+    run_comity("coalition", "sign", file, "--accept-loss", "--home", node_dirs[SOUTH].path)
     joined = run_comity("coalition", "join", file, "--home", node_dirs[NORTH].path, "--json").json
     assert (joined["epoch"], joined["changed"], joined["not_joined"]) == (1, True, None)
 
@@ -505,12 +528,15 @@ def test_join_sign_and_merge_are_idempotent(temp_dir: Path, node_dirs: dict[str,
     assert "Wrote" not in output
     assert {path: path.stat().st_mtime_ns for path in home.path.rglob("*") if path.is_file()} == before
     assert run_comity("coalition", "join", file, "--home", home.path, "--json").json["changed"] is False
-    output = run_comity("coalition", "sign", file, "--home", home.path).output
+    output = run_comity("coalition", "sign", file, "--accept-loss", "--home", home.path).output
     assert "Nothing changed. Epoch 0 is fully signed, and the file already contains this node's" in output
     newer = draft_next_epoch_file(temp_dir, node_dirs)
-    output = run_comity("coalition", "sign", newer, "--home", home.path).output
+    output = run_comity("coalition", "sign", newer, "--accept-loss", "--home", home.path).output
     assert f"Nothing changed, because {NORTH} has already signed epoch 1." in output
-    assert run_comity("coalition", "sign", newer, "--home", home.path, "--json").json["changed"] is False
+    assert (
+        run_comity("coalition", "sign", newer, "--accept-loss", "--home", home.path, "--json").json["changed"]
+        is False
+    )
     copy = temp_dir / "copy.toml"
     copy.write_bytes(newer.read_bytes())
     written = newer.stat().st_mtime_ns
@@ -521,7 +547,9 @@ def test_join_sign_and_merge_are_idempotent(temp_dir: Path, node_dirs: dict[str,
     output = run_comity("coalition", "merge", newer, copy, "--out", temp_dir / "merged.toml").output
     assert f"Wrote {temp_dir / 'merged.toml'}." in output
     assert "Nothing changed" not in output
-    signed = run_comity("coalition", "sign", copy, "--home", node_dirs[SOUTH].path, "--json").json
+    signed = run_comity(
+        "coalition", "sign", copy, "--accept-loss", "--home", node_dirs[SOUTH].path, "--json"
+    ).json
     merged = run_comity("coalition", "merge", newer, copy, "--json").json
     assert (signed["changed"], merged["changed"], merged["complete"]) == (True, True, True)
 
@@ -531,14 +559,37 @@ def test_second_draft_of_epoch_warns_about_earlier_draft(
 ) -> None:
     create_signed_coalition(temp_dir, node_dirs)
     first = draft_next_epoch_file(temp_dir, node_dirs).rename(temp_dir / "first.toml")
-    run_comity("coalition", "sign", first, "--home", node_dirs[SOUTH].path, "--out", temp_dir / "signed.toml")
+    run_comity(
+        "coalition",
+        "sign",
+        first,
+        "--accept-loss",
+        "--home",
+        node_dirs[SOUTH].path,
+        "--out",
+        temp_dir / "signed.toml",
+    )
     replace_in_file(temp_dir / "site/policy.cedar", '@mode("refuse")', '@mode("restrict")')
     replace_in_file(temp_dir / "site/policy.toml", 'data_class = "health"', 'data_class = "raw"')
-    arguments = ("policy", "publish", temp_dir / "site/policy.toml", "--home", node_dirs[NORTH].path, "--out")
+    arguments = (
+        "policy",
+        "publish",
+        "--accept-loss",
+        temp_dir / "site/policy.toml",
+        "--home",
+        node_dirs[NORTH].path,
+        "--out",
+    )
     output = run_comity(*arguments, temp_dir / "next.toml").output
     assert "a different draft of epoch 1 was created earlier from this node directory" in output
     # What the warning says is so: a member signs one successor of an epoch.
     refused = run_comity(
-        "coalition", "sign", temp_dir / "next.toml", "--home", node_dirs[SOUTH].path, status=2
+        "coalition",
+        "sign",
+        temp_dir / "next.toml",
+        "--accept-loss",
+        "--home",
+        node_dirs[SOUTH].path,
+        status=2,
     ).errors
     assert "has already signed a different draft of epoch 1" in refused

@@ -213,7 +213,9 @@ def test_proposing_fully_signed_file_suggests_join(temp_dir: Path) -> None:
     site = temp_dir / "site"
     next_file = temp_dir / "next.toml"
     run_comity("policy", "template", site)
-    run_comity("policy", "publish", site / "policy.toml", "--home", home.path, "--out", next_file)
+    run_comity(
+        "policy", "publish", "--accept-loss", site / "policy.toml", "--home", home.path, "--out", next_file
+    )
     errors = run_comity("coalition", "propose", next_file, "--home", home.path, status=2).errors
     expected = f"comity coalition join {next_file} --home {home.path}"
     assert expected in errors

@@ -112,7 +112,7 @@ def test_published_rule_blocks_no_other_change_until_it_is_edited():
         assert_rejected(
             north, "policy", "publish", site / "policy.toml", renamed, "--out", site / "next.toml"
         )
-        north.comity("policy", "publish", renamed, "--out", site / "next.toml")
+        north.comity("policy", "publish", "--accept-loss", renamed, "--out", site / "next.toml")
 
         card = ("--card", north.home / "card.toml")
         north.comity(

@@ -146,7 +146,7 @@ def test_commands_write_nothing_until_all_signatures_succeed(
     for arguments in (
         ("key", "renew", "--days", "5"),
         ("coalition", "sign"),
-        ("policy", "publish", site / "policy.toml", "--coalition", "study", "--out", out),
+        ("policy", "publish", "--accept-loss", site / "policy.toml", "--coalition", "study", "--out", out),
     ):
         assert assert_signing_is_atomic(service, north.home, *arguments, "--home", north.home) > 1
     assert NodeDirectory(north.home).signed_successors.exists()

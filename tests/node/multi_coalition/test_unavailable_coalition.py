@@ -210,7 +210,7 @@ def test_running_node_reports_its_dismissal(study_harness: StudyHarness) -> None
     assert "study is unavailable: north.example is not a member" in north.run_for_output("node", "status")
     # A former member gets the later epochs, but not their policies.
     site = study_harness.write_policy_files("later", build_policy_toml({"*/pooled": "pooled"}))
-    institute.comity("policy", "publish", site / "policy.toml", "--out", site / "next.toml")
+    institute.comity("policy", "publish", "--accept-loss", site / "policy.toml", "--out", site / "next.toml")
     institute.comity("coalition", "join", site / "next.toml")
     wait_until_truthy(lambda: north.reader("study").get_status()["epoch"] == 2)
     north.materialize("secret_patients")

@@ -44,6 +44,8 @@ def test_adopted_version_is_shown_with_unknown_origin(*, adopted: bool) -> None:
         "media_type": "text/csv",
         "permit": "cc",
         "inputs": [],
+        "against": [],
+        "gaps": [],
     }
     lineage: Any = {"target": "aa", "actuations": [version], "missing": [], "left_out": 0}
     out = Console(width=200)
