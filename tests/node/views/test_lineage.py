@@ -45,9 +45,8 @@ def test_adopted_version_is_shown_with_unknown_origin(*, adopted: bool) -> None:
         "permit": "cc",
         "inputs": [],
         "against": [],
-        "gaps": [],
     }
-    lineage: Any = {"target": "aa", "actuations": [version], "missing": [], "left_out": 0}
+    lineage: Any = {"target": "aa", "actuations": [version], "missing": [], "left_out": 0, "gaps": []}
     out = Console(width=200)
     with out.capture() as capture:
         print_lineage(out, lineage)

@@ -56,7 +56,7 @@ def store_as_released(harness, node, adapter):
     node.stop()
     relation = RELATION % (adapter, *STORED[adapter])
     key = "{}://{} {}.agency.feed".format(adapter, *STORED[adapter])
-    with closing(sqlite3.connect(NodeDirectory(node.home).list_coalitions()[0].store)) as store, store:
+    with closing(sqlite3.connect(NodeDirectory(node.home).node_database)) as store, store:
         row = (key, f"{NORTH}/feed", version, (BUILD % relation).encode())
         store.execute("insert into relations values ('production', ?, ?, ?, 1, ?)", row)
         row = (f"{NORTH}/feed", relation.encode())
