@@ -111,7 +111,8 @@ def test_owner_is_told_that_an_unconfirmed_step_got_a_key(harness, monkeypatch):
     assert any("sent keys or tables to 1 " in note for note in uses["unknown"])
 
 
-def test_table_that_only_a_partner_reads_is_not_listed_as_unread(harness):
+def test_table_that_only_a_partner_reads_is_not_listed_as_unread(harness, monkeypatch):
+    monkeypatch.chdir(harness.directory)
     personal = '[column_classes]\npersonal = ["name"]\n'
     study = create_shared_study(harness, UNSEALED_POLICY.replace("[[assets]]", personal + "[[assets]]", 1))
     study.release(1)

@@ -189,13 +189,13 @@ def test_state_stays_in_use_if_the_first_store_fails_at_runtime(study, monkeypat
     assert list_protected_tables(north) == ["people"]
 
 
-def run_node_until_error(member):
+def run_node_until_error(member, ready=lambda _: None):
     """Return the error with which a node stops by itself."""
 
     async def run():
         with trio.fail_after(HANG_S):
             directory = read_node_directory(NodeDirectory(member.home))
-            await run_node(directory, stop=trio.Event(), ready=lambda _: None)
+            await run_node(directory, stop=trio.Event(), ready=ready)
 
     with pytest.raises(StoreError) as caught:
         trio.run(run)
@@ -205,14 +205,17 @@ def run_node_until_error(member):
 def test_node_stops_if_its_node_wide_database_fails_at_runtime(study, monkeypatch):
     monkeypatch.setattr(service, "MAINTAIN_EVERY_S", 0.05)
     study.north.stop()
-    failures = [f"{NodeDirectory(study.north.home).node_database}: disk I/O error"]
+    failures = []
+
+    def fail_once(_):
+        failures.append(f"{NodeDirectory(study.north.home).node_database}: disk I/O error")
 
     def maintain(core):
         if core.identity.member == NORTH and failures:
             raise StoreError(failures.pop())
 
     monkeypatch.setattr(CoalitionCore, "run_maintenance", maintain)
-    assert "comity node doctor" in run_node_until_error(study.north)
+    assert "comity node doctor" in run_node_until_error(study.north, ready=fail_once)
 
 
 @pytest.mark.parametrize("content", [None, b"", b"damaged" * 1_000], ids=["missing", "empty", "damaged"])

@@ -46,7 +46,15 @@ def test_adopted_version_is_shown_with_unknown_origin(*, adopted: bool) -> None:
         "inputs": [],
         "against": [],
     }
-    lineage: Any = {"target": "aa", "actuations": [version], "missing": [], "left_out": 0, "gaps": []}
+    lineage: Any = {
+        "target": "aa",
+        "actuations": [version],
+        "missing": [],
+        "left_out": 0,
+        "gaps": [],
+        "audit_mode_sources": [],
+        "may_be_overwritten": False,
+    }
     out = Console(width=200)
     with out.capture() as capture:
         print_lineage(out, lineage)

@@ -68,8 +68,8 @@ def test_source_that_grows_after_it_was_counted_is_not_sent(shop, approve, monke
     approve(shop.export(status=75))
     count_rows = Export._count_source_rows
 
-    def count_and_grow(export):
-        rows = count_rows(export)
+    def count_and_grow(export, allowlist):
+        rows = count_rows(export, allowlist)
         write_source(3_000)
         return rows
 

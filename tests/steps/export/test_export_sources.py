@@ -13,7 +13,7 @@ import comity
 from dbt_shop import Shop, select
 from export_shop import ExportShop, build_export_policy, read_sent_rows
 from postgresql_server import run_postgresql
-from study_coalitions import (
+from study_coalitions import (, wait_until_truthy
     INSTITUTE,
     back_up_node,
     run_study_harness,
@@ -87,15 +87,21 @@ def test_sidecar_that_the_node_does_not_know_must_be_dismissed(shop):
     shop.export("--unrecorded", source="theirs.parquet")
 
 
-def test_partners_file_keeps_its_owner(shop):
+def test_partners_file_is_exported_only_under_its_owners_waiver(shop):
     partner = ExportShop(shop.harness, shop.harness.member(INSTITUTE))
     policy = build_export_policy()
     shop.harness.create_coalition("study", [shop.node, partner.node], policy)
     partner.record(comity.Asset("customers", file="theirs.parquet"), ROWS)
 
-    report = shop.export("--wait", 10, source="theirs.parquet")
+    report = shop.export("--wait", 10, source="theirs.parquet", status=1)
     assert report["source_asset"] == f"{INSTITUTE}/customers"
-    assert INSTITUTE in shop.node.get_latest_version("exports/vendor")["governance"]["owners"]
+    assert "comity waive" in report["error"]["message"]
+    assert not Path("vendor.csv").exists()
+
+    partner.node.comity("waive", "--asset", f"{shop.node.name}/exports/vendor", "--accept-loss")
+    wait_until_truthy(lambda: shop.node.comity("transition", "list"))
+    shop.export("--wait", 10, source="theirs.parquet")
+    assert read_sent_rows() == SENT
 
 
 def test_sealed_source_and_partition_file_are_read(shop):
