@@ -4,7 +4,7 @@
 #
 # The node writes only to /var/lib/comity, so the root filesystem can be read-only. See docs/operate.md.
 
-FROM python:3.13-slim-bookworm AS build
+FROM python:3.14-slim-bookworm AS build
 COPY --from=ghcr.io/astral-sh/uv:0.9 /uv /usr/local/bin/uv
 WORKDIR /build
 # uv reads a dependency override from pyproject.toml in the working directory, which avoids the need for a compiler.
@@ -24,7 +24,7 @@ RUN uv venv --python /usr/local/bin/python3 /opt/comity \
     && uv pip install --no-cache --compile-bytecode --python /opt/comity/bin/python \
         --constraint constraints.txt '.[node,tables,duckdb]'
 
-FROM python:3.13-slim-bookworm
+FROM python:3.14-slim-bookworm
 COPY --from=build /opt/comity /opt/comity
 # The user ID is numeric so that Kubernetes can verify `runAsNonRoot`.
 RUN mkdir -m 0700 /var/lib/comity && chown 10001:10001 /var/lib/comity

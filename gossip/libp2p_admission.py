@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, Protocol
 
+import comity.gossip.libp2p_imports  # pyright: ignore[reportUnusedImport]
+
 from libp2p.pubsub.pb import rpc_pb2
 
 from comity.gossip.gossip import RateLimiter, compute_accepted_message_rate

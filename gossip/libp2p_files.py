@@ -14,6 +14,8 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Final
 
+import comity.gossip.libp2p_imports  # pyright: ignore[reportUnusedImport]
+
 import trio
 from libp2p.abc import INetConn, INetStream
 from libp2p.custom_types import TProtocol

@@ -18,7 +18,9 @@ import logging
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import islice
-from typing import Final, Protocol, TypeVar, cast
+from typing import Final, Protocol, cast
+
+import comity.gossip.libp2p_imports  # pyright: ignore[reportUnusedImport]
 
 import trio
 from libp2p.abc import INetStream
@@ -72,7 +74,6 @@ RESTART_DELAY_S: Final = 5.0
 """The delay before GossipSub is restarted after a failure."""
 
 _log = logging.getLogger(__name__)
-ControlEntry = TypeVar("ControlEntry", rpc_pb2.ControlIHave, rpc_pb2.ControlGraft, rpc_pb2.ControlPrune)
 
 
 class ConnectedPeerDirectory(PeerDirectory, Protocol):
@@ -156,7 +157,9 @@ class OneTopicRouter(GossipSub):
             filtered.control.prune.append(rpc_pb2.ControlPrune(topicID=self._topic, backoff=prune.backoff))
         await super().handle_rpc(filtered, sender_peer_id)
 
-    def _filter_by_topic(self, entries: Sequence[ControlEntry]) -> list[ControlEntry]:
+    def _filter_by_topic[ControlEntry: (rpc_pb2.ControlIHave, rpc_pb2.ControlGraft, rpc_pb2.ControlPrune)](
+        self, entries: Sequence[ControlEntry]
+    ) -> list[ControlEntry]:
         """Return the first GossipSub control entry that has this router's topic, as a list of zero or one items.
 
         Only the first `CONTROL_ENTRIES_MAX` entries are searched.

@@ -20,6 +20,8 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Final, Literal, TypeAlias
 from weakref import WeakSet
 
+import comity.gossip.libp2p_imports  # pyright: ignore[reportUnusedImport]
+
 import trio
 from libp2p.abc import IMuxedConn, INetStream, IRawConnection, ISecureConn
 from libp2p.crypto.ed25519 import Ed25519PublicKey, create_new_key_pair
@@ -615,7 +617,7 @@ def build_host(seed: bytes, security: Security, proxy: TcpConnector = trio.open_
 
 
 @asynccontextmanager
-async def run_host(host: BasicHost, swarm: MembersSwarm, listen: Sequence[str]) -> AsyncGenerator[None, None]:
+async def run_host(host: BasicHost, swarm: MembersSwarm, listen: Sequence[str]) -> AsyncGenerator[None]:
     """Run a libp2p host that listens on the given addresses for the duration of the `async with` block.
 
     libp2p's own shutdown leaves the listeners accepting connections and their sockets open, so the host is closed
@@ -654,7 +656,7 @@ def derive_peer_id(transport_key: bytes) -> PeerId:
 
 
 @contextmanager
-def translate_libp2p_errors(message_prefix: str) -> Generator[None, None, None]:
+def translate_libp2p_errors(message_prefix: str) -> Generator[None]:
     """Convert any exception that libp2p raises inside the `with` block into a `TransportError`.
 
     This is the only place where libp2p's errors are converted. libp2p raises SSL, key, value, runtime, and other
@@ -669,7 +671,7 @@ def translate_libp2p_errors(message_prefix: str) -> Generator[None, None, None]:
 
 
 @contextmanager
-def translate_dial_errors(address: str) -> Generator[None, None, None]:
+def translate_dial_errors(address: str) -> Generator[None]:
     """Convert exceptions that are raised while dialing `address` into a `TransportError` or a subclass.
 
     Raises:

@@ -17,6 +17,8 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from typing import Final
 
+import comity.gossip.libp2p_imports  # pyright: ignore[reportUnusedImport]
+
 import trio
 from libp2p.abc import INetStream, ISecureConn
 from libp2p.crypto.ed25519 import create_new_key_pair

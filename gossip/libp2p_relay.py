@@ -16,6 +16,8 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Final
 from weakref import WeakKeyDictionary
 
+import comity.gossip.libp2p_imports  # pyright: ignore[reportUnusedImport]
+
 import trio
 from libp2p.abc import IMuxedConn, INetConn, INetStream
 from libp2p.connection_types import ConnectionType

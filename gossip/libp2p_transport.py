@@ -28,6 +28,8 @@ from functools import partial
 from random import Random
 from typing import Final
 
+import comity.gossip.libp2p_imports  # pyright: ignore[reportUnusedImport]
+
 import trio
 from libp2p.abc import IMuxedConn, INetConn, INetStream
 from libp2p.custom_types import TProtocol

@@ -168,7 +168,7 @@ def test_finds_pyenv_python_behind_broken_shim(tmp_path: Path) -> None:
 def test_unavailable_python_fails_without_fallback(requested_python: str) -> None:
     result = resolve_venv(requested_python)
     assert (result.returncode, result.stdout) == (1, "")
-    assert f"COMITY_PYTHON={requested_python}: no Python 3.11 to 3.13" in result.stderr
+    assert f"COMITY_PYTHON={requested_python}: no Python 3.13 or 3.14" in result.stderr
 
 
 def test_no_script_hardcodes_venv_path() -> None:

@@ -26,6 +26,7 @@ jobs:
           # The compatibility tests read earlier releases from the Git history.
           fetch-depth: 0
           persist-credentials: false
+      - run: pipx run uv python install
       - run: scripts/demo
       # With CI=true, tests would fail instead of skipping when an optional program is missing.
       - run: env -u CI scripts/test
@@ -41,10 +42,9 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: ${{ matrix.suite == 'landing' && 45 || 150 }}
     container:
-      image: node:20-bookworm
+      image: node:26-bookworm
       options: --privileged --init --shm-size 8g
     steps:
-      - run: apt-get update && apt-get install --yes python3-dev python3-pip python3-venv
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
           fetch-depth: 0
@@ -55,6 +55,8 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
+      - run: micromamba create --yes --prefix /opt/python --channel conda-forge "python=$(cat .python-version)" pip
+      - run: echo /opt/python/bin >>"$GITHUB_PATH"
       - if: matrix.suite == 'landing'
         run: .ci/run
       - if: matrix.suite == 'full'

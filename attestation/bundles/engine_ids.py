@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from functools import cache
 from importlib import resources
-from typing import Final, TypeVar
+from typing import Final
 
 from comity.attestation.bundles.offline import build_vote_context, read_bundle_without_roots
 from comity.attestation.evaluation.evaluation_context import EvaluationFault
@@ -36,8 +36,6 @@ _RELEASED_ENGINE_IDS: Final = {
 """The engine ID that each edition had when it was released. For a node, this is only a hint about which ID to compute
 first.
 """
-
-T = TypeVar("T")
 
 
 def get_vectors_filename(edition: Edition) -> str:
@@ -109,7 +107,7 @@ ENGINES: Final[Mapping[bytes, Edition]] = _LazyEngineMap()
 """The edition of each evaluation engine that this release supports, keyed by engine ID."""
 
 
-def verify_with_pinned_engines(verify: Callable[[Mapping[bytes, Edition]], T]) -> T:
+def verify_with_pinned_engines[T](verify: Callable[[Mapping[bytes, Edition]], T]) -> T:
     """Run an offline verification, and compute engine IDs only if it meets an unknown ID or fails.
 
     Every vote is still re-evaluated. A mismatch may be the fault of this installation, whose computed ID then differs

@@ -23,12 +23,10 @@ import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from queue import SimpleQueue
-from typing import Final, Generic, Literal, TypeAlias, TypeVar
+from typing import Final, Literal, TypeAlias
 
 from comity.protocol.errors import ComityError
 from comity.protocol.limits import STRING_BYTES_MAX
-
-T = TypeVar("T")
 
 TEXT_BYTES_MAX: Final = STRING_BYTES_MAX
 """The maximum size of one policy bundle's text, which is the limit for one string in a record."""
@@ -295,7 +293,7 @@ def _build_rule_statement(text: str, tokens: list[Token]) -> RuleStatement:
 
 
 @dataclass(slots=True)
-class _DeepStackJob(Generic[T]):
+class _DeepStackJob[T]:
     call: Callable[[], T]
     done: threading.Lock
     result: T | None = None
@@ -310,7 +308,7 @@ class _DeepStackWorker:
         self._starting = threading.Lock()
         self._started = False
 
-    def run(self, call: Callable[[], T]) -> T:
+    def run[T](self, call: Callable[[], T]) -> T:
         if not self._started:
             self._start()
         job: _DeepStackJob[T] = _DeepStackJob(call, threading.Lock())
@@ -369,7 +367,7 @@ if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_reset_worker_after_fork)
 
 
-def run_on_deep_stack(call: Callable[[], T]) -> T:
+def run_on_deep_stack[T](call: Callable[[], T]) -> T:
     """Run `call` on Cedar's dedicated thread, which has a large stack, and return its result.
 
     If the caller already has a large stack, `call` runs directly, so evaluating a whole vote request switches threads
@@ -392,7 +390,7 @@ def mark_thread_as_deep_stack() -> None:
     _thread.is_deep = True
 
 
-def call_engine(call: Callable[[], T]) -> T:
+def call_engine[T](call: Callable[[], T]) -> T:
     """Run `call`, which invokes the Cedar engine, and convert its errors to `EngineError`.
 
     Use this only on a thread with a large stack (see `run_on_deep_stack`).

@@ -375,7 +375,7 @@ class _TransactionalClient:
         return getattr(self._client, name)
 
     @contextlib.contextmanager
-    def connect(self, context: Any, table: Any) -> Generator[Any, None, None]:
+    def connect(self, context: Any, table: Any) -> Generator[Any]:
         with self._client.connect(context, table) as connection:
             try:
                 yield connection

@@ -16,7 +16,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, ClassVar, Final, TypeVar, cast
+from typing import Any, ClassVar, Final, cast
 
 import dagster as dg
 from pydantic import Field
@@ -94,8 +94,6 @@ from comity.steps.storage.samples_and_previews import IN_PLACE
 from comity.steps.storage.store import DEFAULT_RETAINED_VERSIONS, VERSIONS_MAX, Store
 from comity.steps.tables.formats import UnwritableError
 
-C = TypeVar("C")
-
 KEY_PROVIDER: Final = "comity/key_of"
 """Internal. Provides the keys for sealed files when data is read outside of a run, such as for an agent's query."""
 CONTENT_CHECK: Final = "comity/content_check"
@@ -136,7 +134,7 @@ class AssetReader:
         governed = read_governed_assets(home or self.home)
         return governed is None or governed.is_any_enforced([asset.name])
 
-    def read_verified_version(
+    def read_verified_version[C](
         self, asset: InputAsset[C], partition: str, key_of: KeyLookup | None = None
     ) -> StoredVersion[C]:
         """Return a partition's stored version after the node has verified it, decrypting the version if it is sealed.

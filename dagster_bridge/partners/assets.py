@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import replace
 from itertools import groupby
 from pathlib import Path, PurePosixPath
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias
 
 import dagster as dg
 import msgspec
@@ -61,7 +61,6 @@ SUBMITTED_MAX: Final = 1_000
 _NO_DIGEST: Final = "0" * 64
 """A placeholder for the data's digest. The data is not read here, and only the records are submitted to the node."""
 
-T = TypeVar("T")
 
 _PublishedCopies: TypeAlias = Mapping[AssetPartitionKey, tuple[Exchange, str]]
 """The exchange location and file name of each published copy, keyed by asset and partition."""
@@ -467,7 +466,7 @@ def _build_asset_spec(asset: str, rows: list[PartnerAsset], group_name: str) -> 
     )
 
 
-def _read_cache(home: NodeLocation | None, name: str, kind: type[T]) -> T | None:
+def _read_cache[T](home: NodeLocation | None, name: str, kind: type[T]) -> T | None:
     if not isinstance(home, Path):
         return None
     try:

@@ -20,7 +20,7 @@ def tune_gc_for_dbt() -> None:
 
 
 @contextmanager
-def pause_gc() -> Generator[None, None, None]:
+def pause_gc() -> Generator[None]:
     """Disable the garbage collector for the duration of the context.
 
     Loading many records or a large document would otherwise make it scan all of the process's objects repeatedly.

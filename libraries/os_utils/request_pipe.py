@@ -13,7 +13,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Generator
 from contextlib import closing
-from typing import IO, Any, Final, TypeVar
+from typing import IO, Any, Final
 
 import msgspec
 
@@ -24,8 +24,6 @@ OUTPUT_LINES_MAX: Final = 4
 PIPE_ERRORS: Final = (OSError, EOFError, RecursionError, msgspec.DecodeError)
 """The errors of a request that got no valid response. The pipe can't be used again after any of them."""
 _CHUNK_BYTES: Final = 1_048_576
-
-_Response = TypeVar("_Response")
 
 
 class RequestPipe:
@@ -45,13 +43,13 @@ class RequestPipe:
         self._prefix = prefix
         self.output = deque[str](maxlen=OUTPUT_LINES_MAX)
 
-    def request(
+    def request[Response](
         self,
         message: object,
-        response_type: type[_Response],
+        response_type: type[Response],
         timeout_s: float = math.inf,
         is_canceled: Callable[[], bool] = lambda: False,
-    ) -> _Response:
+    ) -> Response:
         """Send a message, and wait for its response.
 
         Raises:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from typing import Final, Generic, TypeVar, final
+from typing import Final, final
 
 from comity.node.access_checks import condition_table
 from comity.node.access_checks.request import (
@@ -16,7 +16,6 @@ from comity.node.access_checks.request import (
     AccessRequest,
     CoalitionPermit,
     Remedy,
-    U_co,
     UnmetCondition,
 )
 from comity.node.client.problems import RequestRefusedError
@@ -29,7 +28,6 @@ from comity.protocol.bodies.execution import Intent
 from comity.protocol.errors import LocalProtocolError
 from comity.protocol.serialization.verified import VerifiedRecord
 
-U = TypeVar("U", bound=AccessKind)
 _MISSING_RECORD_CODES: Final = ("lineage_missing", "start_missing", "epoch_unknown")
 
 
@@ -42,14 +40,14 @@ _CONSTRUCTOR_TOKEN: Final = _ConstructorToken()
 
 
 @final
-class AccessGrant(Generic[U_co]):
+class AccessGrant[U: AccessKind]:
     """Proof that specific asset versions passed the access checks for a specific use and receiver.
 
     A grant is short-lived. It is created during one function call on the node's worker thread, and is valid only until
     that call returns. A later call must repeat the checks.
     """
 
-    def __init__(self, request: AccessRequest[U_co], token: _ConstructorToken) -> None:
+    def __init__(self, request: AccessRequest[U], token: _ConstructorToken) -> None:
         if token is not _CONSTRUCTOR_TOKEN:
             raise LocalProtocolError(
                 "an access grant can be created only by `authorize_access`,"
@@ -60,7 +58,7 @@ class AccessGrant(Generic[U_co]):
         self._call = get_current_call_token()
 
     @property
-    def request(self) -> AccessRequest[U_co]:
+    def request(self) -> AccessRequest[U]:
         if self._call is not get_current_call_token():
             raise LocalProtocolError(
                 "an access grant was used outside the call that created it; the permission check must be"
@@ -93,7 +91,7 @@ def iter_unmet_conditions(request: AccessRequest[AccessKind]) -> Iterator[UnmetC
             yield from (replace(unmet, remedy=row.remedy) for unmet in row.condition(request))
 
 
-def authorize_access(request: AccessRequest[U]) -> AccessGrant[U]:
+def authorize_access[U: AccessKind](request: AccessRequest[U]) -> AccessGrant[U]:
     """Check every condition that applies to an access request, and return a grant if all of them are met.
 
     Raises:

@@ -6,7 +6,7 @@ import enum
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Generic, Literal, NamedTuple, TypeAlias, TypeVar
+from typing import Literal, NamedTuple, TypeAlias
 
 from comity.attestation.authority.findings import Finding
 from comity.attestation.state_machines.releases import ReleaseNeeds
@@ -29,7 +29,6 @@ AccessKind: TypeAlias = Literal[
     "read", "check", "copy", "own_key", "partner_key", "fetch", "values",
     "look", "extract", "delivery", "voucher", "rollback", "start", "finish",
 ]  # fmt: skip
-U_co = TypeVar("U_co", bound=AccessKind, covariant=True)
 
 
 class CoalitionPermit(NamedTuple):
@@ -94,7 +93,7 @@ class MissingReleases(NamedTuple):
 
 
 @dataclass(frozen=True)
-class AccessRequest(Generic[U_co]):
+class AccessRequest[U: AccessKind]:
     """A request to use asset versions in a specific way, such as reading or copying them, under the given permits.
 
     The request caches derived values that several access conditions read.
@@ -106,7 +105,7 @@ class AccessRequest(Generic[U_co]):
         requires_full_check: whether a shared file must have passed the checks of `check_shares = "required"`.
     """
 
-    use: U_co
+    use: U
     core: CoalitionCore
     versions: Sequence[CoalitionVersion] = ()
     permits: Sequence[CoalitionPermit] = ()

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal
 
 import trio
 
@@ -59,7 +59,6 @@ POLL_INTERVAL_S: Final = 0.1
 REUSABLE_PERMITS_MAX: Final = 64
 """The number of an agent's most recent permits to consider reusing for a query before requesting a new permit."""
 STATEMENT_ERROR_CODES: Final = ("sql_wrong", "not_a_query", "query_timeout", "query_memory", "answer_large")
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -78,7 +77,7 @@ class PermittedCall:
     outdated: list[str] = field(default_factory=list[str])
     """The intents of earlier requests that this call has found to be no longer reusable."""
 
-    async def _call_on_worker_thread(self, function: Callable[..., T], *arguments: Any) -> T:
+    async def _call_on_worker_thread[T](self, function: Callable[..., T], *arguments: Any) -> T:
         """Call `function` on the node's worker thread, after waiting for the agent's turn to use that thread.
 
         If the agent's tool call has been canceled, the cancellation takes effect in this method. However, a tool call

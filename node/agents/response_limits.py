@@ -5,14 +5,11 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import TypeVar
 
 import msgspec
 
 from comity.node.client.agent_schemas import BYTES_DEFAULT, AgentTable, Cell, QueryToolResponse
 from comity.node.client.descriptions import TRUNCATION_MARKER
-
-T = TypeVar("T")
 
 
 def measure_json(value: object) -> int:
@@ -20,7 +17,7 @@ def measure_json(value: object) -> int:
     return len(json.dumps(msgspec.to_builtins(value))) + len(", ")
 
 
-def take_fitting(items: Sequence[T], bytes_max: int) -> list[T]:
+def take_fitting[T](items: Sequence[T], bytes_max: int) -> list[T]:
     """Return the leading items that fit into `bytes_max`, but at least one."""
     for count, item in enumerate(items):
         bytes_max -= measure_json(item)

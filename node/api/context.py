@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Annotated, Final, Literal, ParamSpec, TypeAlias, TypeVar
+from typing import Annotated, Final, Literal, TypeAlias
 from urllib.parse import unquote
 
 import msgspec
@@ -51,8 +51,6 @@ from comity.protocol.bodies.workloads import Workload
 from comity.protocol.limits import INT_MAX
 from comity.protocol.serialization.identifiers import DIGEST_BYTES
 
-T = TypeVar("T")
-P = ParamSpec("P")
 RecordId: TypeAlias = Annotated[
     str, msgspec.Meta(extra_json_schema={"pattern": f"^[0-9A-Fa-f]{{{2 * DIGEST_BYTES}}}$"})
 ]
@@ -247,7 +245,7 @@ class RequestContext:
         """
         return None if self.retry_age_s is None else int(self.core.clock.now() - self.retry_age_s) - 1
 
-    async def call_and_respond(
+    async def call_and_respond[**P](
         self, function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs
     ) -> Response:
         """Call `function` on the worker thread, and return its result as a JSON response."""
@@ -262,7 +260,7 @@ class RequestContext:
         return record_id
 
 
-async def run_generator_incrementally(service: CoalitionService, generator: Iterator[T | None]) -> T:
+async def run_generator_incrementally[T](service: CoalitionService, generator: Iterator[T | None]) -> T:
     """Advance a generator on the worker thread until it yields a value other than `None`, and return that value.
 
     The generator yields `None` between batches of reading, which lets other work use the thread.

@@ -23,7 +23,7 @@ import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field, is_dataclass
 from functools import cached_property, partial
-from typing import Any, Final, NamedTuple, TypeAlias, TypeVar, cast, get_type_hints
+from typing import Any, Final, NamedTuple, TypeAlias, cast, get_type_hints
 
 import msgspec
 from starlette.requests import Request
@@ -34,7 +34,6 @@ from comity.node.client.problems import RequestRefusedError
 from comity.node.messages.validation_errors import describe_validation_error
 
 Function: TypeAlias = Callable[..., Awaitable[Any]]
-FunctionT = TypeVar("FunctionT", bound=Function)
 
 _IN_PATH: Final = re.compile(r"{(\w+)(?::\w+)?}")
 _IS_JSON: Final = re.compile(r"application/(?:[\w.+-]+\+)?json *(?:;.*)?", re.IGNORECASE)
@@ -181,15 +180,17 @@ class OperationGroup:
     tag: str = ""
     operations: list[Operation] = field(default_factory=list[Operation])
 
-    def get(
+    def get[FunctionT: Function](
         self, path: str, response_type: object = None, headers: object = None
     ) -> Callable[[FunctionT], FunctionT]:
         return partial(self._add_operation, "GET", path, response_type, headers)
 
-    def post(self, path: str, response_type: object = None) -> Callable[[FunctionT], FunctionT]:
+    def post[FunctionT: Function](
+        self, path: str, response_type: object = None
+    ) -> Callable[[FunctionT], FunctionT]:
         return partial(self._add_operation, "POST", path, response_type, None)
 
-    def _add_operation(
+    def _add_operation[FunctionT: Function](
         self, method: str, path: str, response_type: object, headers: object, function: FunctionT
     ) -> FunctionT:
         self.operations.append(

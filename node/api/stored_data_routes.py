@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
-from typing import Final, TypeVar
+from typing import Final
 
 from starlette.responses import Response
 
@@ -44,8 +44,6 @@ from comity.protocol.serialization.identifiers import PRODUCTION
 PARTITIONS_PER_CALL: Final = 50
 """The number of partitions to handle before yielding the worker thread, so that votes aren't delayed."""
 
-T = TypeVar("T")
-R = TypeVar("R")
 
 routes = create_role_routes("bridge")
 
@@ -57,7 +55,7 @@ def _require_request_size(items: Sequence[object]) -> None:
         )
 
 
-def _map_incrementally(function: Callable[[T], R], items: Sequence[T]) -> Iterator[list[R] | None]:
+def _map_incrementally[T, R](function: Callable[[T], R], items: Sequence[T]) -> Iterator[list[R] | None]:
     _require_request_size(items)
     results: list[R] = []
     for start in range(0, len(items), PARTITIONS_PER_CALL):

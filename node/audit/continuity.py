@@ -56,9 +56,7 @@ class EarlierReport:
 
 
 @contextmanager
-def open_earlier_report(
-    name: Path | None, coalition: bytes, member: str
-) -> Generator[EarlierReport | None, None, None]:
+def open_earlier_report(name: Path | None, coalition: bytes, member: str) -> Generator[EarlierReport | None]:
     """Open and verify the earlier audit report (a folder or zip file) that was passed to `--after`.
 
     Yields `None` if the option was not used.

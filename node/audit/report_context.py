@@ -178,7 +178,7 @@ def wait_for_cosignatures(signing: SigningContext, before: int) -> CheckpointRes
 
 
 @contextmanager
-def open_report_context(signing: SigningContext, *, names: bool) -> Generator[ReportContext, None, None]:
+def open_report_context(signing: SigningContext, *, names: bool) -> Generator[ReportContext]:
     """Open a node directory's store for generating a report. The node can be running or stopped.
 
     Raises:

@@ -23,7 +23,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal
 
 import msgspec
 
@@ -48,7 +48,6 @@ _FILE_NAME_PATTERN: Final = re.compile(r"(?:[a-z]+/)?[a-z0-9][a-z0-9_.-]*")
 _CONVERSION_HINT: Final = (
     ". If a program re-saved the file or converted its line endings, verify the original instead"
 )
-T = TypeVar("T")
 
 
 class FolderStatement(msgspec.Struct, kw_only=True):
@@ -81,7 +80,7 @@ class FolderStatement(msgspec.Struct, kw_only=True):
 
 
 @contextmanager
-def create_output_folder(out: Path) -> Generator[Path, None, None]:
+def create_output_folder(out: Path) -> Generator[Path]:
     """Yield a temporary folder that only the current user can access, and move its contents to `out` on success.
 
     Raises:
@@ -196,7 +195,7 @@ def verify_folder_statement(folder: Path, roots: Roots) -> tuple[FolderStatement
     return statement, sorted(set(present_files) - {STATEMENT_FILE, PROOF_FILE, *statement.files})
 
 
-def decode_report_json(data: bytes, schema: type[T], name: str) -> T:
+def decode_report_json[T](data: bytes, schema: type[T], name: str) -> T:
     try:
         return msgspec.json.decode(data, type=schema)
     except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as exc:

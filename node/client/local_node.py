@@ -240,7 +240,7 @@ def is_listening(home: Path) -> bool:
 
 
 @contextlib.contextmanager
-def _acquire_start_lock(path: Path, log: Path) -> Generator[int, None, None]:
+def _acquire_start_lock(path: Path, log: Path) -> Generator[int]:
     """Acquire the file lock that serializes starting the local node, and yield its file descriptor."""
     # Imported lazily, because every command imports this module and Windows has no `fcntl`.
     import fcntl

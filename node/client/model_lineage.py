@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -17,8 +17,6 @@ LINEAGE_BYTES_MAX: Final = 1_048_576
 """The size at which a request is sent, and above which a model's lineage isn't remembered."""
 SHORT_DESCRIPTION_CHARS_MAX: Final = 60
 """The length of a column's description if a table's descriptions would otherwise exceed `LINEAGE_BYTES_MAX`."""
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +50,7 @@ class ModelLineageRequest:
     """The caller's environment. The node saves nothing from an environment other than its default one."""
 
 
-def _iter_batches(items: Iterable[T]) -> Iterator[list[T]]:
+def _iter_batches[T](items: Iterable[T]) -> Iterator[list[T]]:
     batch: list[T] = []
     batch_bytes = 0
     for item in items:

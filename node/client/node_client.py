@@ -18,7 +18,7 @@ import shlex
 import time
 import urllib.parse
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
 
 import msgspec
 
@@ -193,8 +193,6 @@ _SOCKET_NAME: Final = "node.sock"
 _TOKENS_NAME: Final = "tokens"
 _SETTINGS_NAME: Final = "node.toml"
 _CHUNK_BYTES: Final = 65_536
-
-T = TypeVar("T")
 
 
 class NodeClient:
@@ -818,16 +816,16 @@ class NodeClient:
         """Allow the holder of an invitation code to connect. Only `comity coalition invite` can use this."""
         return self._request_json("/v1/invitations", form)
 
-    def _get(self, path: str, response_type: type[T], wait_s: float = 0.0) -> T:
+    def _get[T](self, path: str, response_type: type[T], wait_s: float = 0.0) -> T:
         return _decode_response(self._request_bytes("GET", path, None, wait_s), response_type)
 
-    def _request_json(self, path: str, request: object = None) -> T:  # type: ignore[type-var]  # the caller chooses the type
+    def _request_json[T](self, path: str, request: object = None) -> T:  # type: ignore[type-var]  # the caller chooses the type
         """POST `request` to `path`, or GET `path` if `request` is `None`, and return the JSON response unvalidated."""
         body = msgspec.json.encode(request) if request is not None else None
         response: T = _decode_untyped_json(self._request_bytes("GET" if body is None else "POST", path, body))
         return response
 
-    def _post(self, path: str, request: object, response_type: type[T], wait_s: float = 0.0) -> T:
+    def _post[T](self, path: str, request: object, response_type: type[T], wait_s: float = 0.0) -> T:
         return _decode_response(
             self._request_bytes("POST", path, msgspec.json.encode(request), wait_s), response_type
         )
@@ -950,7 +948,7 @@ def _read_bounded(response: http.client.HTTPResponse, bytes_max: int, deadline: 
     return b"".join(parts)
 
 
-def _decode_response(data: bytes, response_type: type[T]) -> T:
+def _decode_response[T](data: bytes, response_type: type[T]) -> T:
     """Decode a JSON response as `response_type`, ignoring unknown fields.
 
     Raises:

@@ -8,15 +8,13 @@ import re
 import time
 from http import HTTPStatus
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 from urllib.parse import urlencode, urlsplit
 
 import msgspec
 
 from comity.node.client.node_errors import InvalidTokenError, WorkloadUnverifiedError
 from comity.protocol.errors import ConfigError
-
-T = TypeVar("T")
 
 FILE_PREFIX: Final = "file:"
 """In `COMITY_TOKEN`, precedes the path of a file that contains the token. The file is read for every request."""
@@ -83,7 +81,7 @@ def read_token_file(path: Path) -> str:
     return token
 
 
-def decode_token_part(token: str, index: int, part_type: type[T]) -> T:
+def decode_token_part[T](token: str, index: int, part_type: type[T]) -> T:
     """Decode a JSON Web Token's header (0) or claims (1) without verifying them, or raise `ValueError`."""
     try:
         return msgspec.json.decode(base64.urlsafe_b64decode(token.split(".")[index] + "=="), type=part_type)

@@ -17,7 +17,7 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias
 
 import msgspec
 
@@ -49,8 +49,6 @@ _FILE_CHECK_ENVIRONMENT: Final = {
     "ARROW_DEFAULT_MEMORY_POOL": "system",
 }
 """Settings that keep a file check on one core, and keep Arrow from reserving memory that it doesn't use."""
-
-_Response = TypeVar("_Response")
 
 
 class RunnerSettings(msgspec.Struct, frozen=True):
@@ -424,13 +422,13 @@ class JobProcess:
             start_new_session=True,
         )
 
-    def request(
+    def request[Response](
         self,
         message: object,
-        response_type: type[_Response],
+        response_type: type[Response],
         timeout_s: float,
         is_canceled: Callable[[], bool],
-    ) -> _Response:
+    ) -> Response:
         """Send a message and wait for its response. After any of `PIPE_ERRORS`, the caller must call `close`."""
         with self._lock:
             self.start()

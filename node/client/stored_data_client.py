@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from itertools import zip_longest
-from typing import Any, TypeVar
+from typing import Any
 
 from comity.node.client.adoption_schemas import (
     AdoptionCandidate,
@@ -26,10 +26,8 @@ from comity.node.client.node_client import NodeClient
 from comity.node.client.relation_schemas import RelationsRequest, RelationsResponse
 from comity.node.client.stored_data_schemas import PARTITIONS_PER_REQUEST_MAX, PartitionName
 
-T = TypeVar("T")
 
-
-def _split_for_requests(items: Sequence[T]) -> Iterator[list[T]]:
+def _split_for_requests[T](items: Sequence[T]) -> Iterator[list[T]]:
     size = PARTITIONS_PER_REQUEST_MAX
     return (list(items[start : start + size]) for start in range(0, len(items), size))
 

@@ -27,7 +27,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from itertools import chain
 from pathlib import Path
-from typing import Annotated, Any, Final, TypeVar
+from typing import Annotated, Any, Final
 
 import msgspec
 
@@ -89,10 +89,8 @@ _FILE_HEADER: Final = """\
 # You can edit the addresses, but not the records, which are signed.
 """
 
-T = TypeVar("T")
 
-
-def _build_list_reader(read: Callable[[Any], T]) -> Callable[[Any], tuple[T, ...]]:
+def _build_list_reader[T](read: Callable[[Any], T]) -> Callable[[Any], tuple[T, ...]]:
     return lambda value: tuple(map(read, msgspec.convert(value, list[Any])))
 
 

@@ -11,7 +11,7 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Final, Literal, TypeAlias, TypeVar
+from typing import Annotated, Final, Literal, TypeAlias
 
 import msgspec
 
@@ -26,7 +26,6 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.limits import FRAME_BYTES_MAX, MEMBERS_MAX
 from comity.protocol.serialization.identifiers import MemberId
 
-T = TypeVar("T")
 REQUEST_BYTES_MAX: Final = 32_768
 """The maximum size of an invitee's request, which contains a card, a certificate, and two signatures."""
 InvitationStage: TypeAlias = Literal[
@@ -135,7 +134,7 @@ class SignedDraftState(msgspec.Struct, frozen=True):
     request: InviteeRequest
 
 
-def decode_invitation_message(data: bytes, message_type: type[T]) -> T:
+def decode_invitation_message[T](data: bytes, message_type: type[T]) -> T:
     """Decode MessagePack bytes as an invitation message of the given type.
 
     Raises:
@@ -197,7 +196,7 @@ class InvitationFolder:
     def is_command_running(self) -> bool:
         return is_node_process_running(self.path)
 
-    def read(self, message_type: type[T]) -> T | None:
+    def read[T](self, message_type: type[T]) -> T | None:
         """Read the stored message of the given type, or return `None` if there is none.
 
         Raises:

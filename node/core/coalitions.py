@@ -13,7 +13,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
-from typing import Generic, Self, TypeVar
+from typing import Self
 
 from comity.attestation.evaluation.evaluation_context import CompiledPolicy
 from comity.attestation.state_machines.record_set import SLOT_RIVALS_MAX, AdmissionResult, RecordSet
@@ -173,9 +173,6 @@ class BaseCore(ABC):
         return find_subject_records_per_member(self.store, subject, self.record_set.epoch.members)
 
 
-C = TypeVar("C", bound=BaseCore)
-
-
 def get_certificate_expiry(core: BaseCore) -> int | None:
     """Return when the certificate that the node uses in a coalition expires, or `None` if it is not stored."""
     authority = core.identity.signing_identity.authority
@@ -183,7 +180,7 @@ def get_certificate_expiry(core: BaseCore) -> int | None:
     return certificate.body.not_after if certificate is not None else None
 
 
-class CoreRegistry(Generic[C]):
+class CoreRegistry[C: BaseCore]:
     """A node's collection of cores, the objects that each serve one coalition.
 
     The cores are in the order in which they were opened, so the first one isn't always the same coalition's.

@@ -7,13 +7,10 @@ database, so readers never have to check whether it is available.
 from __future__ import annotations
 
 from contextlib import AbstractContextManager
-from typing import TypeVar
 
 from comity.node.store.queries import Store
 from comity.node.store.state_rows import REPLACEMENT_FACT, FactRow, NodeRow
 from comity.protocol.errors import LocalProtocolError
-
-RowT = TypeVar("RowT", bound=NodeRow)
 
 
 class NodeState:
@@ -45,10 +42,10 @@ class NodeState:
         """The store for held runs. If an entry is missing, the orchestrator's queue requests its decisions again."""
         return self._store
 
-    def find(self, row_type: type[RowT], *key: object) -> RowT | None:
+    def find[RowT: NodeRow](self, row_type: type[RowT], *key: object) -> RowT | None:
         return self._store.find(row_type, *key)
 
-    def find_all(self, row_type: type[RowT], *key: object) -> list[RowT]:
+    def find_all[RowT: NodeRow](self, row_type: type[RowT], *key: object) -> list[RowT]:
         return self._store.find_all(row_type, *key)
 
     def find_assets_by_dataset(self, namespace: str, name: str) -> list[str]:

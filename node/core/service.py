@@ -13,7 +13,7 @@ import heapq
 import math
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Final, ParamSpec, Protocol, TypeVar
+from typing import Final, Protocol
 from weakref import WeakValueDictionary
 
 import structlog
@@ -64,9 +64,6 @@ from comity.protocol.limits import FETCH_IDS_MAX
 from comity.protocol.serialization.identifiers import PRODUCTION, get_member_id
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 
-T = TypeVar("T")
-P = ParamSpec("P")
-
 PULL_TIMEOUT_S: Final = 10.0
 PULL_EVERY_S: Final = 3.0
 """The interval between anti-entropy pulls. Gossip may be faster, but nothing may depend on it."""
@@ -88,7 +85,7 @@ log = structlog.get_logger("comity.node")
 class CallRunner(Protocol):
     """An executor that runs calls one at a time, in the worker thread or, in tests, in the caller's thread."""
 
-    async def run(self, function: Callable[[], T]) -> T: ...
+    async def run[T](self, function: Callable[[], T]) -> T: ...
 
 
 class CoalitionService:
@@ -168,7 +165,7 @@ class CoalitionService:
 
     # Called on behalf of local programs
 
-    async def call(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    async def call[T, **P](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Run a function in the worker thread, and then send any messages that the function queued for peers.
 
         Any records that the function signed are written to disk first. Only then is its result returned, its exception

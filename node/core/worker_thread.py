@@ -20,14 +20,12 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import outcome
 import trio
 
 from comity.attestation.policy.nesting_guard import STACK_BYTES, mark_thread_as_deep_stack
-
-T = TypeVar("T")
 
 QUEUED_CALLS_MAX: Final = 4_096
 """The maximum number of calls in one lane. Additional callers block until one of the calls finishes.
@@ -83,7 +81,7 @@ class WorkerThread:
         """The number of queued calls, including the call that is currently running."""
         return self._pending_by_lane.total()
 
-    async def run(self, function: Callable[[], T]) -> T:
+    async def run[T](self, function: Callable[[], T]) -> T:
         """Run `function` in the worker thread and wait for its result. Cancellation doesn't interrupt the call."""
         lane = LANE.get()
         while self._pending_by_lane[lane] >= QUEUED_CALLS_MAX:
@@ -95,7 +93,7 @@ class WorkerThread:
             self._pending_by_lane[lane] -= 1
             self._blocked_callers[lane].unpark()
 
-    async def _enqueue_and_wait(self, function: Callable[[], T], lane: object) -> T:
+    async def _enqueue_and_wait[T](self, function: Callable[[], T], lane: object) -> T:
         call = _QueuedCall(function, trio.lowlevel.current_trio_token(), trio.lowlevel.current_task())
         with self._condition:
             self._lanes.setdefault(lane, deque()).append(call)

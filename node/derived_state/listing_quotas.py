@@ -9,16 +9,12 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable
 from operator import itemgetter
-from typing import TypeVar
 
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.verified import AnyRecord
 
-T = TypeVar("T")
-RecordT = TypeVar("RecordT", bound=SignedRecord | AnyRecord)
 
-
-def select_round_robin(candidates: Iterable[T], get_member: Callable[[T], str], limit: int) -> list[T]:
+def select_round_robin[T](candidates: Iterable[T], get_member: Callable[[T], str], limit: int) -> list[T]:
     """Select up to `limit` candidates round-robin by member: each member's first, then each one's second, and so on."""
     counts = Counter[str]()
     ranked: list[tuple[int, T]] = []
@@ -30,7 +26,9 @@ def select_round_robin(candidates: Iterable[T], get_member: Callable[[T], str], 
     return [candidate for _, candidate in ranked[:limit]]
 
 
-def select_latest_per_member(records: Iterable[RecordT], limit: int) -> list[RecordT]:
+def select_latest_per_member[RecordT: SignedRecord | AnyRecord](
+    records: Iterable[RecordT], limit: int
+) -> list[RecordT]:
     """Select up to `limit` of the newest records, split evenly among members, and return them newest first."""
     chosen = select_round_robin(
         sorted(records, key=get_time_sort_key, reverse=True), lambda record: record.header.member, limit

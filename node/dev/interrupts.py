@@ -37,7 +37,7 @@ def ignore_interrupts() -> None:
 
 
 @contextmanager
-def defer_interrupts() -> Generator[None, None, None]:
+def defer_interrupts() -> Generator[None]:
     """Postpone interrupts inside the block, so that a newly started process is registered before cleanup begins."""
     is_main_thread = threading.current_thread() is threading.main_thread()
     if is_main_thread:

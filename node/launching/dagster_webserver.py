@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from html.parser import HTMLParser
 from http import HTTPStatus
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 import msgspec
 
@@ -146,9 +146,6 @@ class _Tag(msgspec.Struct):
 class _Run(msgspec.Struct):
     status: str
     tags: list[_Tag]
-
-
-_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -339,7 +336,7 @@ class Webserver:
             raise OrchestratorError(f"{self.url}: {_extract_error_message(result)}")
         return cast("dict[str, Any]", fields)
 
-    def _parse_response(self, result: object, schema: type[_T], failure_text: str) -> _T:
+    def _parse_response[T](self, result: object, schema: type[T], failure_text: str) -> T:
         try:
             return msgspec.convert(result, schema)
         except (msgspec.ValidationError, RecursionError) as exc:

@@ -390,7 +390,7 @@ def _extract_and_verify_files(
 
 
 @contextmanager
-def stage_restore(target: NodeDirectory) -> Generator[NodeDirectory, None, None]:
+def stage_restore(target: NodeDirectory) -> Generator[NodeDirectory]:
     """Yield a temporary node directory to restore into, and move it to `target` on success.
 
     The temporary directory is removed if an error occurs.
@@ -424,7 +424,7 @@ def stage_restore(target: NodeDirectory) -> Generator[NodeDirectory, None, None]
 
 
 @contextmanager
-def _create_temp_sibling_directory(path: Path) -> Generator[Path, None, None]:
+def _create_temp_sibling_directory(path: Path) -> Generator[Path]:
     """Yield a temporary, owner-only directory next to `path` on the same file system, and remove it afterward."""
     folder = path.absolute().with_name(f".{path.name}.{secrets.token_hex(4)}")
     with _translate_os_errors(path, "written"):
@@ -436,7 +436,7 @@ def _create_temp_sibling_directory(path: Path) -> Generator[Path, None, None]:
 
 
 @contextmanager
-def _translate_os_errors(path: Path, action: str) -> Generator[None, None, None]:
+def _translate_os_errors(path: Path, action: str) -> Generator[None]:
     """Convert an `OSError` in the block into a `ConfigError`. This is the only such conversion in this module."""
     try:
         yield

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from http import HTTPStatus
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from urllib.parse import quote, urlencode, urlsplit
 
 import msgspec
@@ -21,8 +21,6 @@ from comity.node.node_dir.address import validate_webhook_url
 from comity.node.node_dir.config import GOOGLE_ISSUER, Config
 from comity.node.node_dir.secret_files import read_bearer_token
 from comity.protocol.errors import ComityError, ConfigError
-
-T = TypeVar("T")
 
 REDIRECT_PATH: Final = "/login"
 """The web UI path to which the provider redirects the browser after login."""
@@ -258,7 +256,7 @@ def _validate_endpoint_url(url: str) -> str:
         raise ProviderError(f"The login provider lists an invalid endpoint {url!r:.200}: {exc}") from exc
 
 
-def _request_json(
+def _request_json[T](
     url: str, response_type: type[T], headers: dict[str, str] | None = None, body: bytes | None = None
 ) -> T:
     """Send one HTTP request, and decode the JSON response as `response_type`. Redirects are not followed."""

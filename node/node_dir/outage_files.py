@@ -16,7 +16,7 @@ log = structlog.get_logger("comity.node")
 
 
 @contextmanager
-def invalidate_on_error(path: Path) -> Generator[None, None, None]:
+def invalidate_on_error(path: Path) -> Generator[None]:
     """Empty a file if updating it fails, so that steps reject it until the next refresh recreates it.
 
     Raises:

@@ -12,7 +12,7 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import asdict, replace
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -24,7 +24,6 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.pooling.files import POOLED_STORED_BYTES_MAX, AggregatesFile
 
 FILE_BYTES_MAX: Final = 4 * POOLED_STORED_BYTES_MAX
-T = TypeVar("T")
 
 
 class StoredStatistics(msgspec.Struct, frozen=True):
@@ -105,7 +104,7 @@ def _write_msgpack(path: Path, value: object) -> None:
     write_file(path, msgspec.msgpack.encode(value))
 
 
-def _read_msgpack(path: Path, value_type: type[T]) -> T | None:
+def _read_msgpack[T](path: Path, value_type: type[T]) -> T | None:
     with suppress(ConfigError, msgspec.DecodeError):
         return msgspec.msgpack.decode(read_file(path, FILE_BYTES_MAX)[0], type=value_type)
     return None

@@ -30,7 +30,7 @@ class InsecurePermissionsError(ConfigError):
 
 
 @contextmanager
-def translate_os_errors(path: Path, action: str) -> Generator[None, None, None]:
+def translate_os_errors(path: Path, action: str) -> Generator[None]:
     """Convert an `OSError` raised in the `with` block to a `ConfigError` that mentions `path`.
 
     `action` is the verb for the message, such as `read`, `written`, or `made`.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 import structlog
@@ -17,7 +17,6 @@ from comity.protocol.errors import ConfigError
 
 FILE_BYTES_MAX: Final = 64 * 1_048_576
 """Maximum file size, which is enough for more than 100,000 shares."""
-T = TypeVar("T")
 
 log = structlog.get_logger("comity.node")
 
@@ -68,7 +67,7 @@ def update_partner_shared_assets(home: NodeDirectory, current_assets: Iterable[s
     return known | new
 
 
-def _read_json_file(path: Path, value_type: type[T]) -> T | None:
+def _read_json_file[T](path: Path, value_type: type[T]) -> T | None:
     if not path.exists():
         return None
     try:

@@ -16,7 +16,7 @@ import sys
 import time
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from comity.node.clock import SystemClock
 from comity.node.node_dir.config import Config, read_config
@@ -43,7 +43,6 @@ if TYPE_CHECKING:
     from comity.protocol.bodies.governance import Credential
     from comity.protocol.serialization.envelope import SignedRecord
 
-F = TypeVar("F", bound=CanonicalStruct)
 
 PASSPHRASE_FILE_BYTES_MAX: Final = 4_096
 CLOCK_SKEW_S: Final = 300
@@ -559,7 +558,7 @@ def decode_credential_body(record: SignedRecord) -> Credential:
     return decode_expected_body(record, Credential, "a credential")
 
 
-def decode_expected_body(record: SignedRecord, form: type[F], wanted: str) -> F:
+def decode_expected_body[F: CanonicalStruct](record: SignedRecord, form: type[F], wanted: str) -> F:
     """Decode a record's body, and check that it is an instance of the class `form`.
 
     Args:

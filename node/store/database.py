@@ -244,7 +244,7 @@ class Database:
     # Transactions
 
     @contextmanager
-    def open_batch(self, *, durable: bool = False) -> Generator[None, None, None]:
+    def open_batch(self, *, durable: bool = False) -> Generator[None]:
         """Group the writes in a `with` block into one transaction, which is rolled back if the block raises.
 
         While the batch is open, only the thread that opened it can write. A non-durable batch can't contain a durable
@@ -284,7 +284,7 @@ class Database:
         self._batch_failed = False
         self._writing_thread = threading.get_ident()
 
-    def _run_nested_batch(self, *, durable: bool) -> Generator[None, None, None]:
+    def _run_nested_batch(self, *, durable: bool) -> Generator[None]:
         if durable and not self._durable:
             raise LocalProtocolError("cannot make a durable write inside a non-durable batch")
         self._depth += 1
@@ -301,7 +301,7 @@ class Database:
         return self._writer.execute(statement, values)
 
     @contextmanager
-    def _acquire_read_connection(self) -> Generator[sqlite3.Connection, None, None]:
+    def _acquire_read_connection(self) -> Generator[sqlite3.Connection]:
         """Yield the connection to use for a read.
 
         A thread that has a batch open gets the write connection, so that it sees its own uncommitted changes.

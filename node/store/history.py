@@ -274,7 +274,7 @@ class HistoryReader:
 
 
 @contextmanager
-def open_history(store: Path, coalition: bytes) -> Generator[HistoryReader, None, None]:
+def open_history(store: Path, coalition: bytes) -> Generator[HistoryReader]:
     """Open a store to read one coalition's records.
 
     Raises:

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec.structs import asdict
 
@@ -55,7 +55,6 @@ from comity.protocol.serialization.encoding import pack
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.kinds import KINDS, Log
 
-RowT = TypeVar("RowT", bound=TableRow)
 _HEADS_PAGE: Final = 64
 """The number of heads to read at a time when listing asset names. The remaining partitions of the last asset on a page
 are skipped.
@@ -526,7 +525,7 @@ class Store(Database):
         with self.open_batch():
             self._upsert_row(row.table, **asdict(row))
 
-    def find(self, row_type: type[RowT], *key: object) -> RowT | None:
+    def find[RowT: TableRow](self, row_type: type[RowT], *key: object) -> RowT | None:
         """Return the row of type `row_type` whose leading fields equal `key`, or `None` if there is none."""
         with self._acquire_read_connection() as connection:
             rows = connection.execute(
@@ -534,7 +533,7 @@ class Store(Database):
             ).fetchall()
         return row_type.from_columns(rows[0]) if rows else None
 
-    def find_all(self, row_type: type[RowT], *key: object, last: int = -1) -> list[RowT]:
+    def find_all[RowT: TableRow](self, row_type: type[RowT], *key: object, last: int = -1) -> list[RowT]:
         """Return the rows of type `row_type` whose leading fields equal `key`, sorted by the next field.
 
         If `last` is given, return only that many rows from the end.

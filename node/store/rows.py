@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -43,7 +43,6 @@ body, because a row is always read in full.
 PRUNED_KEY: Final = "pruned"
 """The metadata key for the time before which records were pruned."""
 
-StructT = TypeVar("StructT", bound=CanonicalStruct)
 Row = tuple[Any, ...]
 _SIGNATURES: Final[Any] = tuple[tuple[bytes, str, bytes], ...]
 _WITHHELD_COLUMNS: Final = ("intent", "asset", "partition", "obligation", "column", "rows", "values")
@@ -96,7 +95,7 @@ class RecordRow:
     header: bytes
     body: bytes | None
 
-    def read_body(self, struct_type: type[StructT]) -> StructT | None:
+    def read_body[StructT: CanonicalStruct](self, struct_type: type[StructT]) -> StructT | None:
         """Decode the record's body, or return `None` if it is missing, sealed, or not of type `struct_type`."""
         return _try_decode(self.body or b"", struct_type)
 
@@ -118,7 +117,7 @@ def iter_pages(query: Callable[[int, int], list[RecordRow]], size: int) -> Itera
         after = page[-1].row_number
 
 
-def _try_decode(data: bytes, struct_type: type[StructT]) -> StructT | None:
+def _try_decode[StructT: CanonicalStruct](data: bytes, struct_type: type[StructT]) -> StructT | None:
     try:
         return msgspec.msgpack.decode(data, type=struct_type)
     except (msgspec.DecodeError, UnicodeDecodeError):

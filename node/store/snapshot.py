@@ -42,7 +42,7 @@ def write_store_snapshot(store: Path, target: Path) -> None:
 
 
 @contextmanager
-def hold_store_snapshot(store: Path, target: Path) -> Generator[None, None, None]:
+def hold_store_snapshot(store: Path, target: Path) -> Generator[None]:
     """Copy a store to a new file after the `with` block, as the store was when the block began.
 
     This lets the block copy another store as of nearly the same moment. Writers are not blocked.
@@ -94,7 +94,7 @@ def read_records_of_kind(store: Path, kind: str, *, coalition: bytes, member: st
 
 
 @contextmanager
-def open_read_only(store: Path) -> Generator[sqlite3.Connection, None, None]:
+def open_read_only(store: Path) -> Generator[sqlite3.Connection]:
     """Open a read-only connection to a store.
 
     SQLite errors inside the `with` block are converted to `StoreError`. Other exceptions propagate unchanged.

@@ -114,7 +114,7 @@ class ColumnTracer:
         self._governance: dict[bytes, Governance | None] = {}
         self._inputs_left = INPUTS_MAX
 
-    def trace(self, core: CoalitionCore, version: Version, column: str) -> Generator[None, None, None]:
+    def trace(self, core: CoalitionCore, version: Version, column: str) -> Generator[None]:
         """Fill `columns`, starting with the given column of a version. `column` is escaped as in records."""
         yield from self._visit(core, version, column)
         while self._queue:
@@ -179,7 +179,7 @@ class ColumnTracer:
 
     def _follow_inputs(
         self, entry: PathColumn, decided: Sequence[DecidedVersion], column: str
-    ) -> Generator[None, None, None]:
+    ) -> Generator[None]:
         """Connect a version's column to its sources, and report each reason why there may be others."""
         yield
         stated = find_stated_sources(decided, column)

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import islice, product
-from typing import Final, TypeAlias, TypeVar
+from typing import Final, TypeAlias
 
 from comity.attestation.policy.releases import is_class_within
 from comity.node.client.list_filters import REMAINING_COUNT_MAX, ListFilter, ListPage
@@ -41,7 +41,6 @@ thread.
 SORT_KEY_DIGITS: Final = 16
 """The number of ID digits that are used to order entries with the same timestamp."""
 
-T = TypeVar("T")
 SortKey: TypeAlias = tuple[int, str]
 """An entry's position in a list: its timestamp and the hex prefix of its ID. Lists are sorted newest first."""
 _LATEST: Final[SortKey] = (INT_MAX, "ff" * DIGEST_BYTES)
@@ -249,7 +248,7 @@ def _count_remaining_records(
     return min(limit, count - shown)
 
 
-def paginate_rows(
+def paginate_rows[T](
     rows: Iterable[T],
     sort_key: Callable[[T], SortKey],
     get_member: Callable[[T], str],

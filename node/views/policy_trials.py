@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from copy import copy
 from dataclasses import replace
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -56,8 +56,6 @@ PAGE_DECISIONS: Final = 10
 """The number of decisions on one page. Votes have to wait while a page is evaluated."""
 _KINDS: Final = ("permit", "refusal")
 
-F = TypeVar("F", bound=CanonicalStruct)
-
 
 def build_draft_governance(core: CoalitionCore, draft: DraftPolicies) -> Governance:
     """Return a copy of the coalition's active configuration that uses a draft's policies.
@@ -82,7 +80,7 @@ def build_draft_governance(core: CoalitionCore, draft: DraftPolicies) -> Governa
     return replace(current, taxonomy=taxonomy, policies=tuple(bundles))
 
 
-def _decode_draft_body(text: str, body_type: type[F]) -> tuple[bytes, F]:
+def _decode_draft_body[F: CanonicalStruct](text: str, body_type: type[F]) -> tuple[bytes, F]:
     try:
         data = base64.b64decode(text, validate=True)
         return data, decode(data, body_type, BODY_BYTES_MAX)

@@ -223,7 +223,7 @@ class StoredDataScan:
     versions_checked: int = 0
     partly_checked: int = 0
 
-    def scan_all_assets(self, *, checks_policy: bool) -> Generator[None, None, None]:
+    def scan_all_assets(self, *, checks_policy: bool) -> Generator[None]:
         """Scan each of this organization's assets that has a record. `checks_policy` applies only to exports."""
         core = self.core
         realm = get_default_environment(self.core)
@@ -243,9 +243,7 @@ class StoredDataScan:
             )
         return self.warnings[asset]
 
-    def _scan(
-        self, asset: str, realm: str, *, is_exported: bool, checks_policy: bool
-    ) -> Generator[None, None, None]:
+    def _scan(self, asset: str, realm: str, *, is_exported: bool, checks_policy: bool) -> Generator[None]:
         core = self.core
         limit = EXPORT_PARTITIONS_MAX if is_exported else ASSET_PARTITIONS_MAX
         heads = core.store.list_heads(build_head_name(asset, realm), coalition=core.coalition)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Generator, Iterator
 from dataclasses import asdict
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
@@ -19,8 +19,6 @@ from comity.node.views.column_paths import ColumnTracer, PathColumn
 from comity.node.views.stored_data import list_partition_warnings
 from comity.node.web_ui.ancestors import LISTED_ITEMS_MAX, Json
 from comity.protocol.serialization.name_escaping import unescape_column_name
-
-T = TypeVar("T")
 
 FETCH_S: Final = 1.0
 """How long a request keeps fetching records from partners. After that, the page says which records are missing."""
@@ -43,7 +41,7 @@ async def build_column_view(service: CoalitionService, name: str) -> Json:
     return view | {"columns": list(map(_describe_column, tracer.columns.values()))}
 
 
-async def _run_to_completion(service: CoalitionService, generator: Generator[None, None, T]) -> T:
+async def _run_to_completion[T](service: CoalitionService, generator: Generator[None, None, T]) -> T:
     def yield_result() -> Iterator[tuple[T] | None]:
         result = yield from generator
         yield (result,)

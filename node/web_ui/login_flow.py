@@ -13,7 +13,7 @@ import hmac
 import secrets
 from collections.abc import Callable
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import structlog
 import trio
@@ -28,8 +28,6 @@ from comity.node.node_dir.oidc_client import (
 )
 from comity.node.web_ui.sessions import SECRET_BYTES, Session, SessionStore
 from comity.protocol.errors import ComityError
-
-T = TypeVar("T")
 
 TICKET_S: Final = 900
 """How long a user may spend at the provider entering a password and a second factor."""
@@ -120,7 +118,7 @@ class OidcLoginFlow:
         messages = (f"{use} {origin} {ticket}".encode() for use in ("state", "nonce", "verifier"))
         return [_encode_base64url(hmac.digest(self._secret, message, "sha256")) for message in messages]
 
-    async def _call_provider(self, work: Callable[[], T]) -> T:
+    async def _call_provider[T](self, work: Callable[[], T]) -> T:
         """Call the login provider on behalf of a user who has no session. Failure details go only to the log."""
         if not self._login_limiter.available_tokens:
             raise RequestRefusedError("busy", "Too many sign-ins are in progress.", 503, "Try again.")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from http import HTTPStatus
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 from urllib.parse import urlsplit
 
 import msgspec
@@ -15,8 +15,6 @@ from comity.node.client.problems import RequestRefusedError
 from comity.node.node_dir.address import validate_webhook_url
 from comity.node.node_dir.worker_tokens import TokenIssuer
 from comity.protocol.errors import ComityError, ConfigError
-
-T = TypeVar("T")
 
 TIMEOUT_S: Final = 5.0
 RESPONSE_BYTES_MAX: Final = 4 * 1_048_576
@@ -43,7 +41,7 @@ def build_retryable_error(message: str) -> RequestRefusedError:
     return RequestRefusedError("workload_unverified", message, 503, hint)
 
 
-def fetch_json(url: str, response_type: type[T], ca_file: str = "", token_file: str = "") -> T:
+def fetch_json[T](url: str, response_type: type[T], ca_file: str = "", token_file: str = "") -> T:
     """Fetch and decode a JSON document, without following redirects.
 
     Raises:
@@ -69,7 +67,7 @@ def fetch_json(url: str, response_type: type[T], ca_file: str = "", token_file: 
         raise PlatformError(f"{url} did not return the expected JSON document.") from exc
 
 
-def fetch_from_api_server(issuer: TokenIssuer, path: str, response_type: type[T]) -> T:
+def fetch_from_api_server[T](issuer: TokenIssuer, path: str, response_type: type[T]) -> T:
     """Fetch a JSON document from a Kubernetes API server, which is the only server that gets the node's own token."""
     url = issuer.api_server.rstrip("/") + path
     return fetch_json(url, response_type, issuer.ca_file, issuer.api_token_file)

@@ -17,7 +17,7 @@ Spec: docs/spec/outcome.md.
 from __future__ import annotations
 
 import enum
-from typing import Annotated, Final, TypeAlias, TypeVar
+from typing import Annotated, Final, TypeAlias
 
 import msgspec
 
@@ -113,10 +113,7 @@ class Outcome(CanonicalStruct, frozen=True):
     causes: tuple[Cause, ...] = ()
 
 
-_T = TypeVar("_T", Obligation, Need, Cause)
-
-
-def merge_reasons(*groups: tuple[_T, ...]) -> tuple[_T, ...]:
+def merge_reasons[T: (Obligation, Need, Cause)](*groups: tuple[T, ...]) -> tuple[T, ...]:
     """Merge tuples of obligations, causes, or needs (requirements that would unblock a deferred step).
 
     The result has no duplicates, and is sorted by each item's encoded bytes.
@@ -125,7 +122,7 @@ def merge_reasons(*groups: tuple[_T, ...]) -> tuple[_T, ...]:
     return tuple(by_bytes[key] for key in sorted(by_bytes))
 
 
-def contains_all_reasons(outer: tuple[_T, ...], inner: tuple[_T, ...]) -> bool:
+def contains_all_reasons[T: (Obligation, Need, Cause)](outer: tuple[T, ...], inner: tuple[T, ...]) -> bool:
     """Check whether every item in `inner` is also in `outer`.
 
     The items are obligations, causes, or needs (requirements that would unblock a deferred step).

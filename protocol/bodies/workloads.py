@@ -9,7 +9,7 @@ Spec: docs/spec/execution.md section 3.1.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Final, NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol
 
 from comity.protocol.bodies.execution import MaterializationRecord, Observation
 from comity.protocol.bodies.outcome import Parameter
@@ -63,17 +63,14 @@ class VerifiedRecordLike(Protocol):
     def body(self) -> object: ...
 
 
-_RecordT = TypeVar("_RecordT", bound=VerifiedRecordLike)
-
-
 def has_workload_claim(record: VerifiedRecordLike | None) -> bool:
     """Check whether `record` is an observation about a workload, regardless of who signed it."""
     return record is not None and isinstance(record.body, Observation) and record.body.claim == WORKLOAD_CLAIM
 
 
-def select_workload_observations(
-    version: VerifiedRecordLike, candidates: Iterable[_RecordT]
-) -> list[_RecordT]:
+def select_workload_observations[RecordT: VerifiedRecordLike](
+    version: VerifiedRecordLike, candidates: Iterable[RecordT]
+) -> list[RecordT]:
     """Return the workload observations about a committed version that were signed by the node that wrote it.
 
     A version's `authority` is the certificate of the writer's node, and no other key's signature verifies under it.

@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Generic, TypeVar, overload
+from typing import overload
 
 from comity.protocol.errors import DecodeError
 from comity.protocol.serialization.encoding import CanonicalStruct, decode
 from comity.protocol.serialization.envelope import Header, SignedRecord
 from comity.protocol.serialization.kinds import KIND_BY_BODY_TYPE
 
-B = TypeVar("B", bound=CanonicalStruct)
-B_co = TypeVar("B_co", bound=CanonicalStruct, covariant=True)
-
 
 @dataclass(frozen=True, slots=True)
-class DecodedRecord(Generic[B_co]):
+class DecodedRecord[B_co: CanonicalStruct]:
     """A signed record together with its decoded body.
 
     This is sufficient for displaying or pruning a record from the node's own store, because the record was verified
@@ -42,13 +39,10 @@ class DecodedRecord(Generic[B_co]):
         return self.record.header.authority
 
 
-R = TypeVar("R", bound=DecodedRecord[CanonicalStruct])
-
-
 @overload
 def decode_body(record: SignedRecord) -> CanonicalStruct: ...
 @overload
-def decode_body(record: SignedRecord, body_type: type[B]) -> B: ...
+def decode_body[B: CanonicalStruct](record: SignedRecord, body_type: type[B]) -> B: ...
 def decode_body(record: SignedRecord, body_type: type[CanonicalStruct] = CanonicalStruct) -> CanonicalStruct:
     """Decode a record's body using the schema for the record's kind.
 
@@ -67,7 +61,9 @@ def decode_body(record: SignedRecord, body_type: type[CanonicalStruct] = Canonic
     return decode(record.body_bytes, record.kind.form, record.kind.bytes_max)
 
 
-def try_decode_record(record: SignedRecord | None, body_type: type[B]) -> DecodedRecord[B] | None:
+def try_decode_record[B: CanonicalStruct](
+    record: SignedRecord | None, body_type: type[B]
+) -> DecodedRecord[B] | None:
     """Return the record with its decoded body, or `None` if `record` is `None` or its body can't be decoded."""
     try:
         return DecodedRecord(record, decode_body(record, body_type)) if record is not None else None

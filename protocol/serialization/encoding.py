@@ -16,7 +16,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Sequence
 from itertools import pairwise
-from typing import Any, Final, TypeAlias, TypeGuard, TypeVar
+from typing import Any, Final, TypeAlias, TypeGuard
 
 import msgpack
 import msgspec
@@ -27,7 +27,6 @@ from comity.protocol.serialization.encoded_size import check_encoded_limits
 
 Value: TypeAlias = "bool | int | str | bytes | list[Any] | dict[str, Any]"
 
-T = TypeVar("T")
 
 _SHORT_STRING_CHARS: Final = STRING_BYTES_MAX // 4
 """A string with fewer characters than this is always within the size limit, because UTF-8 uses at most four bytes per
@@ -99,7 +98,7 @@ def _require_canonical(value: Value, data: bytes) -> None:
         raise DecodeError("not canonical: the encoding is not the shortest possible, or a key is duplicated")
 
 
-def decode(data: bytes, schema: type[T], bytes_max: int, array_max: int = INTENT_PARTITIONS_MAX) -> T:
+def decode[T](data: bytes, schema: type[T], bytes_max: int, array_max: int = INTENT_PARTITIONS_MAX) -> T:
     """Decode one canonical MessagePack value as the type `schema`.
 
     Raises:
@@ -129,7 +128,7 @@ _decoders: dict[type[Any], msgspec.msgpack.Decoder[Any]] = {}
 """A cached decoder for each schema, because creating a decoder takes longer than decoding."""
 
 
-def _get_decoder(schema: type[T]) -> msgspec.msgpack.Decoder[T]:
+def _get_decoder[T](schema: type[T]) -> msgspec.msgpack.Decoder[T]:
     decoder = _decoders.get(schema)
     if decoder is None:
         decoder = _decoders[schema] = msgspec.msgpack.Decoder(schema)
@@ -156,7 +155,7 @@ def _encode_fast(struct: CanonicalStruct) -> bytes | None:
     return data
 
 
-def try_decode_fast(
+def try_decode_fast[T](
     data: bytes, schema: type[T], bytes_max: int, array_max: int = INTENT_PARTITIONS_MAX
 ) -> T | None:
     """Decode MessagePack quickly into the type `schema`, or return `None` if the data needs full validation.

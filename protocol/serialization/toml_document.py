@@ -22,7 +22,6 @@ from typing import (
     Any,
     Final,
     TypeAlias,
-    TypeVar,
     Union,
     cast,
     get_args,
@@ -37,7 +36,6 @@ from comity.protocol.serialization.text_decoding import decode_text
 
 KeyPath: TypeAlias = tuple[str | int, ...]
 """The path to a value from the root of a document, made up of table names, keys, and indices into arrays of tables."""
-T = TypeVar("T")
 
 CARD: Final = "a node card"
 COALITION: Final = "a coalition file"
@@ -232,7 +230,7 @@ class TomlDocument:
                 expected = f"; expected {description}" if description else ""
                 raise self.build_error((*key, name), f"required key is missing{expected}")
 
-    def convert(self, schema: type[T], descriptions: Mapping[str, str]) -> T:
+    def convert[T](self, schema: type[T], descriptions: Mapping[str, str]) -> T:
         """Convert the whole file using a msgspec schema.
 
         Args:

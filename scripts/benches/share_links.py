@@ -17,6 +17,8 @@ from contextlib import suppress
 from pathlib import Path
 from queue import SimpleQueue
 
+import comity.gossip.libp2p_imports  # pyright: ignore[reportUnusedImport]
+
 import trio
 from libp2p.abc import INetStream
 from libp2p.crypto.ed25519 import create_new_key_pair

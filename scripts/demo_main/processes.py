@@ -119,7 +119,7 @@ class Supervisor:
         self.stop(self._children)
 
     @contextmanager
-    def _guard_process_start(self) -> Generator[None, None, None]:
+    def _guard_process_start(self) -> Generator[None]:
         with defer_interrupts(), self._lock:
             if self._ended:
                 raise DemoError("The demo is shutting down.")

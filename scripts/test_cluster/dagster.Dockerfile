@@ -1,5 +1,5 @@
 # Dagster with Comity installed. The dependencies have their own layer, so a source change doesn't reinstall them.
-FROM python:3.13-slim-bookworm
+FROM python:3.14-slim-bookworm
 COPY --from=ghcr.io/astral-sh/uv:0.9 /uv /usr/local/bin/uv
 COPY pyproject.toml scripts/tested_versions/comity.txt /build/
 RUN cd /build && uv venv --python /usr/local/bin/python3 /opt/comity \

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -20,8 +20,6 @@ from comity.protocol.bodies.engine_media_types import has_scan_parameters
 from comity.protocol.errors import ConfigError
 from comity.steps.node_access.governed_assets import GovernedAssets
 from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion
-
-T = TypeVar("T")
 
 GOVERNED_VARIABLE: Final = "COMITY_GOVERNED"
 """Environment variable: set to 1 by Comity while it runs dbt for production, so that a dbt hook can require it."""
@@ -205,7 +203,7 @@ def _add_earlier_relations(result: ModelResult, earlier: ModelResult | None) -> 
     return replace(result, build=replace(result.build, other_relations=others))
 
 
-def _read_lines(path: Path, line_type: type[T]) -> list[T]:
+def _read_lines[T](path: Path, line_type: type[T]) -> list[T]:
     """Decode a file's lines, except for one that is still being written."""
     try:
         return msgspec.json.Decoder(line_type).decode_lines(path.read_bytes().rpartition(b"\n")[0])

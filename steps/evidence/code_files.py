@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 PYTHON_SUFFIX: Final = ".py"
 CODE_SUFFIXES: Final = (
@@ -43,17 +43,15 @@ _UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _GENERATED_NAME: Final = re.compile(r".*=.*|(?=[0-9]|.{8})[-0-9a-fTZ_.:+ ]+")
 """Matches a machine-generated name: a partition such as `year=2024`, a number, a date, or a hash."""
 
-_T = TypeVar("_T")
 
-
-def cache_until_changed(read: Callable[[str], _T]) -> Callable[[str], _T]:
+def cache_until_changed[T](read: Callable[[str], T]) -> Callable[[str], T]:
     """Wrap a function that reads a path, caching each result until the file or directory changes on disk."""
 
     @functools.lru_cache(maxsize=16_384)
-    def read_cached(path: str, *_state: int) -> _T:
+    def read_cached(path: str, *_state: int) -> T:
         return read(path)
 
-    def read_current(path: str) -> _T:
+    def read_current(path: str) -> T:
         # A network file system refreshes timestamps from its server only when the file is opened.
         descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
         try:

@@ -112,9 +112,7 @@ def _has_leftovers_after_wait(
 
 
 @contextmanager
-def _track_leftover_processes(
-    *, is_subreaper: bool
-) -> Generator[tuple[tuple[int, ...], Callable[[], bool]], None, None]:
+def _track_leftover_processes(*, is_subreaper: bool) -> Generator[tuple[tuple[int, ...], Callable[[], bool]]]:
     """Yield the file descriptors for the command to inherit, and a function that checks for leftover processes."""
     if is_subreaper:
         yield (), _has_children
@@ -231,7 +229,7 @@ def _handle_sigchld(_signum: int, _frame: FrameType | None) -> None:
 
 
 @contextmanager
-def _forward_signals() -> Generator[_SignalForwarder, None, None]:
+def _forward_signals() -> Generator[_SignalForwarder]:
     wakeup_read_fd, wakeup_write_fd = os.pipe()
     os.set_blocking(wakeup_write_fd, False)
     forwarder = _SignalForwarder(wakeup_read_fd)

@@ -15,7 +15,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, Protocol
 
 from comity.node.client import CodedReason, NodeError, share_client
 from comity.node.client.share_schemas import (
@@ -55,8 +55,6 @@ SEAL_OVERHEAD_BYTES: Final = 8_192
 """A sealed file is at most `SEAL_OVERHEAD_FACTOR` times the size of its plaintext, plus this many bytes."""
 PROGRESS_EVERY_S: Final = 5.0
 _MB: Final = 1_000_000
-
-T = TypeVar("T")
 
 
 class FetchingStep(Protocol):
@@ -216,7 +214,7 @@ class SharedInput:
         )
         return response.sizes, data
 
-    def _call_with_retries(self, request: Callable[[], T]) -> T:
+    def _call_with_retries[T](self, request: Callable[[], T]) -> T:
         """Call `request`, retrying for up to `wait_max_s` while the writer is offline.
 
         If the permit has expired, it is renewed and the request is retried.

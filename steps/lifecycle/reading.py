@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 from collections.abc import Callable
 from dataclasses import replace
-from typing import TypeAlias, TypeVar
+from typing import TypeAlias
 
 from comity.node.client import CodedReason, NodeClient, NodeError, ReadRequest, ReadResponse, StepResponse
 from comity.protocol.errors import ConfigError
@@ -15,12 +15,11 @@ from comity.steps.storage.input_asset import InputAsset, InputRejectedError, fin
 from comity.steps.storage.interfaces import KEY_UNAVAILABLE_MESSAGE, StoredVersion, describe_asset_partition
 from comity.steps.storage.samples_and_previews import IN_PLACE, get_output_folder
 
-C = TypeVar("C")
 KeyLookup: TypeAlias = Callable[[SealedFileHeader], bytes | None]
 """A callback that returns the key for a sealed file, or `None` if the reader isn't given a key."""
 
 
-def read_verified_version(
+def read_verified_version[C](
     client: Callable[[], NodeClient],
     asset: InputAsset[C],
     partition: str,
@@ -82,7 +81,7 @@ def read_verified_version(
         raise ReadRefused(str(exc), exc.causes, response, details=details) from exc
 
 
-def decrypt_version(version: StoredVersion[C], get_key: KeyLookup | None = None) -> StoredVersion[C]:
+def decrypt_version[C](version: StoredVersion[C], get_key: KeyLookup | None = None) -> StoredVersion[C]:
     """Return a verified version that is ready to parse, decrypting it if it is sealed.
 
     The decrypted data is compared with the digest that the node verified. `get_key` is the function that looks up the
@@ -106,7 +105,7 @@ def decrypt_version(version: StoredVersion[C], get_key: KeyLookup | None = None)
     return _require_recorded_columns(replace(version, content=decrypt(key), sealed=None))
 
 
-def _require_recorded_columns(version: StoredVersion[C]) -> StoredVersion[C]:
+def _require_recorded_columns[C](version: StoredVersion[C]) -> StoredVersion[C]:
     if version.recorded_columns:
         from comity.steps.lifecycle.partner_columns import require_recorded_columns
 

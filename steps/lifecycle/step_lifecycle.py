@@ -12,7 +12,7 @@ from collections.abc import Callable, Generator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from comity.node.client import (
     CodedReason,
@@ -81,8 +81,6 @@ INPUTS_MAX: Final = 64
 """The maximum number of input versions to look up when a step fails. A step that reads more is usually reading
 partitions of one asset.
 """
-
-C = TypeVar("C")
 
 
 @dataclass(slots=True)
@@ -256,7 +254,7 @@ class StepLifecycle:
     def _get_declared_inputs(self) -> set[str]:
         return set(map(escape_asset_name, {input_spec.asset for input_spec in self.request.inputs}))
 
-    def read_input(self, asset: InputAsset[C], partition: str) -> StoredVersion[C]:
+    def read_input[C](self, asset: InputAsset[C], partition: str) -> StoredVersion[C]:
         """Read an input partition, verify that it is the version that the step's decision covers, and return it.
 
         The node verifies the version's digest. A sealed version is decrypted if the step has a permit, or if it only

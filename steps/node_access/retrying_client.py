@@ -13,7 +13,7 @@ import logging
 import time
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
-from typing import Final, TypeVar
+from typing import Final
 
 from comity.node.client import (
     MaterializationRequest,
@@ -54,8 +54,6 @@ RETRY_INTERVAL_S: Final = 0.5
 
 _outage_ended_at: Final[dict[str, float]] = {}
 """When any client in this process last saw an outage end, by the node's address."""
-
-T = TypeVar("T")
 
 
 def with_worker_retries(client: NodeClient) -> NodeClient:
@@ -111,7 +109,7 @@ class RetryingClient(AttestingClient):
         ended_at = _outage_ended_at.get(str(self._address), float("-inf"))
         return self.is_worker and time.monotonic() < ended_at + min(RECONNECT_S, self._wait_s)
 
-    def run_upload(self, upload: Callable[[], T]) -> T:
+    def run_upload[T](self, upload: Callable[[], T]) -> T:
         """Call a function that uploads a file in chunks, and start it over if the node rejects it after an outage.
 
         The node syncs only complete files, so a crash of its machine can lose the earlier chunks.

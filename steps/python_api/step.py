@@ -11,7 +11,7 @@ from collections.abc import Callable, Generator, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, partial, reduce
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, overload
 
 from comity.libraries.export_detection import detect_export
 from comity.node.client import (
@@ -86,7 +86,6 @@ _RETRY_ADVICE: Final = (
 )
 
 log = logging.getLogger("comity")
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -267,7 +266,7 @@ class Step:
     ) -> pd.DataFrame: ...
 
     @overload
-    def read(
+    def read[T](
         self, asset: str, kind: type[T], *, partition: str | None = None, columns: Sequence[str] | None = None
     ) -> T: ...
 

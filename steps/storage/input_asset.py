@@ -9,7 +9,7 @@ import base64
 import contextlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from comity.node.client import CodedReason, NodeClient, ReadRequest, ReadResponse
 from comity.protocol.serialization.name_escaping import AssetName, quote_asset_for_shell
@@ -24,8 +24,6 @@ from comity.steps.storage.interfaces import (
 )
 from comity.steps.storage.samples_and_previews import IN_PLACE, is_isolated_folder
 from comity.steps.tables.formats import as_sentence
-
-C = TypeVar("C")
 
 
 class InputRejectedError(FileError):
@@ -65,7 +63,7 @@ def list_rejection_causes(response: ReadResponse, *, partners: bool) -> list[Cod
     return [first, *others]
 
 
-class InputAsset(Protocol[C]):
+class InputAsset[C](Protocol):
     """The interface for finding the stored versions of an input asset."""
 
     @property
@@ -116,7 +114,7 @@ class StoredAsset:
         )
 
 
-def find_accepted_version(
+def find_accepted_version[C](
     asset: InputAsset[C],
     partition: str,
     request_read: Callable[[StoredVersion[C]], ReadResponse],
@@ -188,7 +186,7 @@ def find_accepted_version(
     raise InputRejectedError(message, causes, version.digest)
 
 
-def _recover_staged(
+def _recover_staged[C](
     asset: StoredAsset, partition: str, request_read: Callable[[StoredVersion[C]], ReadResponse]
 ) -> StoredVersion[C] | None:
     """Commit and return a recorded version whose writer exited before committing it. Return `None` if there is none."""
@@ -208,7 +206,7 @@ def _recover_staged(
     return None
 
 
-def _attach_record_details(version: StoredVersion[C], response: ReadResponse) -> StoredVersion[C]:
+def _attach_record_details[C](version: StoredVersion[C], response: ReadResponse) -> StoredVersion[C]:
     return replace(
         version,
         rows=response.rows,

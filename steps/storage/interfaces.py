@@ -20,7 +20,7 @@ from collections.abc import Callable, Collection, Generator, Iterable, Iterator,
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO, Final, Generic, Literal, Protocol, Self, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, BinaryIO, Final, Literal, Protocol, Self, TypeAlias
 
 from comity.node.client.step_schemas import DatasetLocation
 from comity.protocol.bodies.engine_media_types import build_engine_media_type
@@ -54,11 +54,6 @@ KEY_UNAVAILABLE_MESSAGE: Final = (
     "is sealed, and its key is available only to a governed step with a permit. Read it in a step that"
     " writes a governed asset and is not in audit mode. In Dagster, pass the definitions to govern(defs)."
 )
-
-P = TypeVar("P", bound="StorableTable")
-S = TypeVar("S")
-C = TypeVar("C")
-T = TypeVar("T")
 
 
 class FileError(ComityError):
@@ -180,7 +175,7 @@ def mark_older_rows(measurement: MeasuredVersion, *, has_older_rows: bool) -> Me
 
 
 @dataclass(frozen=True, slots=True)
-class StoredVersion(Generic[C]):
+class StoredVersion[C]:
     """A version that was read once from a store, with its sidecar (the signed records stored alongside it).
 
     The type parameter `C` is the type of the content, in the store's own format.
@@ -270,7 +265,7 @@ def require_superseded(
         )
 
 
-class Storage(ABC, Generic[P, S]):
+class Storage[P: "StorableTable", S](ABC):
     """The abstract base class for a backend that stages, commits, and reads versions of assets.
 
     `P` is the type of a table in the backend's own format, and `S` is the type that describes a staged version. Methods
@@ -491,7 +486,9 @@ class Storage(ABC, Generic[P, S]):
         """Delete a staged version that the node has no record of, but only if its writer has certainly exited."""
 
 
-def iter_write_batches(versions: Iterable[T], get_table: Callable[[T], StorableTable]) -> Iterator[list[T]]:
+def iter_write_batches[T](
+    versions: Iterable[T], get_table: Callable[[T], StorableTable]
+) -> Iterator[list[T]]:
     """Split versions into batches to write together. Batches are small because other processes wait during each one."""
     batch: list[T] = []
     size = 0

@@ -17,7 +17,7 @@ import sys
 from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any, Final, ParamSpec, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias
 
 from comity.protocol.limits import COLUMN_CHARS_MAX, COLUMNS_MAX
 from comity.protocol.serialization.name_escaping import escape_column_name
@@ -65,8 +65,6 @@ class _LazyParquetModule:
 
 pq: Any = _LazyParquetModule()
 
-_P = ParamSpec("_P")
-_R = TypeVar("_R")
 
 Table: TypeAlias = Any
 """A `pyarrow.Table`."""
@@ -94,7 +92,7 @@ class ReadLimits:
     rows: int | None = None
 
 
-def redact_errors(function: Callable[_P, _R]) -> Callable[_P, _R]:
+def redact_errors[**P, R](function: Callable[P, R]) -> Callable[P, R]:
     """Decorate a function so that its exceptions become an `UnwritableError` without the original message.
 
     An exception from Arrow, pandas, or a user-defined class may quote withheld values. The new error therefore includes
@@ -103,7 +101,7 @@ def redact_errors(function: Callable[_P, _R]) -> Callable[_P, _R]:
     """
 
     @functools.wraps(function)
-    def call_with_redaction(*args: _P.args, **kwargs: _P.kwargs) -> _R:
+    def call_with_redaction(*args: P.args, **kwargs: P.kwargs) -> R:
         error_type = ""
         try:
             return function(*args, **kwargs)

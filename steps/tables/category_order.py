@@ -13,7 +13,7 @@ import graphlib
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from itertools import count, pairwise
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -32,10 +32,8 @@ from comity.steps.tables.leaves import list_leaf_types, map_leaves
 from comity.steps.tables.pandas_types import STRING_TYPES, get_schema_metadata
 from comity.steps.tables.parquet_types import TYPE_HINTS_KEY, read_type_hints
 
-C = TypeVar("C", bound=Hashable)
 
-
-def merge_category_orders(orders: Iterable[Sequence[C]], categories: set[C]) -> list[C] | None:
+def merge_category_orders[C: Hashable](orders: Iterable[Sequence[C]], categories: set[C]) -> list[C] | None:
     """Merge the category orders of several partitions into a single order of `categories`.
 
     Return `None` if the orders contradict each other, or if they allow more than one merged order.

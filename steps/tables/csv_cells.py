@@ -279,14 +279,6 @@ def serialize_frame_to_csv(frame: Any) -> bytes:
         raise build_unwritable_error("columns_not_named", message)
     sink = io.BytesIO()
     frame.to_csv(sink, index=False, lineterminator="\n")
-    # An unquoted \r ends a row, and Python's CSV writer doesn't quote it before Python 3.13.
-    if b"\r" in sink.getvalue():
-        names = io.StringIO()
-        csv.writer(names).writerow(frame.columns)
-        # Quote column names only where necessary, so that quotes on other cells are still read as marking text.
-        sink = io.BytesIO(names.getvalue().removesuffix("\r\n").encode() + b"\n")
-        sink.seek(0, io.SEEK_END)
-        frame.to_csv(sink, index=False, header=False, lineterminator="\n", quoting=csv.QUOTE_NONNUMERIC)
     return sink.getvalue()
 
 

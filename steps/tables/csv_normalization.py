@@ -23,7 +23,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
-from itertools import chain, islice, product, tee
+from itertools import islice, product, tee
 from typing import Any, BinaryIO, Final, NoReturn
 
 import numpy as np
@@ -438,12 +438,8 @@ def _serialize_canonical_csv(table: CsvLayout) -> bytes:
     text = io.TextIOWrapper(sink, "utf-8", newline="")
     writer = csv.writer(text, lineterminator="\n")
     names = [table.names[position].strip() for position in table.used_columns]
-    for row in chain([names], (row for _, row in table.iter_data_rows())):
-        if "\r" in "".join(row):
-            # An unquoted \r ends a row, and Python's CSV writer doesn't quote it before Python 3.13.
-            text.write(",".join(map(csv_cells.quote_if_needed, row)) + "\n")
-        else:
-            writer.writerow(row)
+    writer.writerow(names)
+    writer.writerows(row for _, row in table.iter_data_rows())
     text.flush()
     return sink.getvalue()
 

@@ -18,7 +18,7 @@ import typing
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 import msgspec
 
@@ -51,7 +51,6 @@ _LAZY_CONVERTERS: Final = {POLARS_LAZY: to_lazy_frame, RELATION: to_duckdb_relat
 """Converters for the table kinds that read rows from the file lazily."""
 
 log = logging.getLogger("comity")
-T = TypeVar("T")
 
 
 def _log_warning(message: str) -> None:
@@ -76,7 +75,7 @@ def get_default_table_kind(value: object) -> str:
     return kind if kind in (ARROW, POLARS, POLARS_LAZY) else PANDAS
 
 
-def with_table_kind(table: T, kind: str) -> T:
+def with_table_kind[T](table: T, kind: str) -> T:
     """Return the table with its kind (class name) saved in the schema metadata.
 
     pandas is the default kind, and is represented by having no entry.
@@ -206,7 +205,7 @@ def convert_to_kind(table: object, kind: str) -> object:
     return frame.lazy() if kind == POLARS_LAZY else frame
 
 
-def disable_disk_spill(value: T) -> T:
+def disable_disk_spill[T](value: T) -> T:
     """Stop DuckDB from spilling data to disk if `value` is a DuckDB relation. Return `value` in either case.
 
     This is used for inputs that contain sealed data.

@@ -188,7 +188,6 @@ def test_accounts_cannot_read_each_others_directories(tmp_path: Path) -> None:
         assert "0700" in accounts.sentence
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="Python 3.12 is the first to count threads at a fork")
 def test_worker_is_single_threaded_when_it_forks() -> None:
     # Asked for as an error, this warning is lost, because fork() cannot raise it: so it has to be printed.
     program = f"import os, {', '.join(PRELOADED_WITH_LIFELINES)}; os.fork() or os._exit(0)"

@@ -73,7 +73,7 @@ class FakeByteStream:
 @asynccontextmanager
 async def run_stream(
     stream: RequestStream | ResponseStream, within_s: float = DEADLINE_S
-) -> AsyncGenerator[trio.Event, None]:
+) -> AsyncGenerator[trio.Event]:
     """The stream runs meanwhile; the event says that it has ended."""
     stopped_event = trio.Event()
 

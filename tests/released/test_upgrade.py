@@ -75,10 +75,13 @@ class Organization:
         return self.folder / "node"
 
     def spawn(self, source: Path, *arguments: object) -> subprocess.Popen[str]:
+        python_path = str(source)
+        if source != ROOT / "src":
+            python_path += f":{ROOT}/tests/support/libp2p_placeholders"
         process = subprocess.Popen(
             [sys.executable, "-P", *map(str, arguments)],
             cwd=self.folder,
-            env=build_clean_environment(PYTHONPATH=str(source), COMITY_HOME=str(self.home)),
+            env=build_clean_environment(PYTHONPATH=python_path, COMITY_HOME=str(self.home)),
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             text=True,

@@ -12,7 +12,7 @@ from collections.abc import Callable, Generator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 import trio
@@ -20,7 +20,6 @@ from playwright.sync_api import Browser, BrowserContext, Page, Playwright, sync_
 
 from waiting import PollTimer
 
-T = TypeVar("T")
 DEADLINE_MS = 15_000
 CHROMIUM_EXECUTABLES = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome")
 CHROMIUM_FLAGS = (
@@ -57,7 +56,7 @@ class BrowserSession:
     page: Page
     errors: list[str]
 
-    async def run_in_first_tab(self, work: Callable[[Page], T]) -> T:
+    async def run_in_first_tab[T](self, work: Callable[[Page], T]) -> T:
         """Call `work` with the session's first tab in the browser's thread, and return the result."""
         return await _run_in_thread(self._thread, lambda: work(self.page))
 
@@ -65,7 +64,7 @@ class BrowserSession:
         """Open another tab in the same session."""
         return await _run_in_thread(self._thread, lambda: _open_page(self.context, self.errors))
 
-    async def run_in_tab(self, page: Page, work: Callable[[Page], T]) -> T:
+    async def run_in_tab[T](self, page: Page, work: Callable[[Page], T]) -> T:
         """Call `work` with the tab `page` in the browser's thread, and return the result."""
         return await _run_in_thread(self._thread, lambda: work(page))
 
@@ -76,7 +75,7 @@ class BrowserSession:
             await wait.pause_async()
 
 
-async def _run_in_thread(thread: ThreadPoolExecutor, work: Callable[[], T]) -> T:
+async def _run_in_thread[T](thread: ThreadPoolExecutor, work: Callable[[], T]) -> T:
     future = thread.submit(work)
     return await trio.to_thread.run_sync(future.result)
 

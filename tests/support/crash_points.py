@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from comity.attestation.state_machines.record_set import RecordSet
 from comity.node.client.problems import RequestRefusedError
@@ -43,7 +43,6 @@ from core_callbacks import DENY_ALL
 from memory_coalition import ENGINES, START, MemoryCoalition
 from memory_store import MemoryStore
 
-T = TypeVar("T")
 CrashKind = Literal["kill", "power", "set_back", "disk"]
 """The ways in which a node can crash. With `disk`, a write fails and the node stops, as its service does. With
 `set_back`, the node is killed, and its clock turns out to have been fast and is rolled back.
@@ -77,7 +76,7 @@ class CrashableMemoryStore(MemoryStore):
         }
 
     @contextmanager
-    def open_batch(self, *, durable: bool = False) -> Generator[None, None, None]:
+    def open_batch(self, *, durable: bool = False) -> Generator[None]:
         is_outermost = not self._depth
         with super().open_batch(durable=durable):
             yield
@@ -176,7 +175,7 @@ class CrashScenario:
             self.has_crashed = True
             raise StoreError("no space is left") if self.crash_kind == "disk" else ProcessKilledError
 
-    def call_node(self, name: str, call: Callable[[CoalitionCore], T]) -> T | None:
+    def call_node[T](self, name: str, call: Callable[[CoalitionCore], T]) -> T | None:
         """Call `call` with a node's core and queue its outgoing messages. Return `None` if the node crashed."""
         try:
             result = call(self.cores[name])

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import MaterializationRequest, OutputSpec, StartRequest, StepRequest
@@ -45,7 +45,6 @@ from crash_points import CLOCK_ROLLBACK_S, CrashableMemoryStore, CrashKind, Proc
 from memory_coalition import ENGINES, START, MemoryCoalition
 from voting_simulation import check_permit
 
-T = TypeVar("T")
 FAULT_PHASE_S = 90.0
 """How long faults are injected. Afterward, all messages are delivered and all nodes restart."""
 DEADLINE_S = 1_300.0
@@ -215,7 +214,7 @@ class CrashSimulation:
         if self._random.random() < self.fault_rates.crash:
             raise ProcessKilledError
 
-    def call_node(self, name: str, call: Callable[[CoalitionCore], T]) -> T | None:
+    def call_node[T](self, name: str, call: Callable[[CoalitionCore], T]) -> T | None:
         """Run `call` on a node's core, dispatch the resulting messages and timers, and return the call's result.
 
         Returns `None` if the node is down, or if it crashes during the call.

@@ -74,7 +74,7 @@ class CrashableStore(Store):
         super().__init__(path)
 
     @contextmanager
-    def open_batch(self, *, durable: bool = False) -> Generator[None, None, None]:
+    def open_batch(self, *, durable: bool = False) -> Generator[None]:
         is_outermost = not self._depth_of_batches
         self._depth_of_batches += 1
         try:

@@ -17,7 +17,7 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -71,7 +71,6 @@ from comity.node.intents.runs.launches import build_step_request
 MEMBER = "clinic-north.example"
 TOKEN = "bridge-token-of-the-fake"
 
-F = TypeVar("F")
 DecisionFunction = Callable[[StepRequest], StepResponse]
 
 
@@ -190,7 +189,7 @@ class FakeNode:
     def socket(self) -> Path:
         return self.home / "node.sock"
 
-    def list_requests(self, path: str, request_type: type[F]) -> list[F]:
+    def list_requests[F](self, path: str, request_type: type[F]) -> list[F]:
         """List the request bodies of type `request_type` that were sent to `path`."""
         return [
             request for where, request in self.calls if where == path and isinstance(request, request_type)

@@ -16,7 +16,7 @@ from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -42,7 +42,6 @@ from memory_network import MemoryNetwork, MemoryTransport
 from node_barrier import settle_async, track_activity
 from waiting import PollTimer
 
-T = TypeVar("T")
 DEADLINE_S = 20.0
 TEMP_PATH_CHARS_MAX = 16
 DRAFTED = int(time.time()) - 120
@@ -164,7 +163,7 @@ class InProcessNode:
     def create_client(self, role: Any = "bridge") -> NodeClient:
         return NodeClient.from_directory(self.home.path, role)
 
-    async def call_api(self, call: Callable[[NodeClient], T], role: Any = "bridge") -> T:
+    async def call_api[T](self, call: Callable[[NodeClient], T], role: Any = "bridge") -> T:
         """Call `call` with an API client for `role` in a separate thread, so that the event loop keeps running."""
         client = self.create_client(role)
         return await trio.to_thread.run_sync(lambda: call(client))

@@ -42,7 +42,7 @@ def _migrate_in_child_process(home: NodeDirectory, fatal_commit: int) -> int:
 
     class DyingStore(Store):
         @contextmanager
-        def open_batch(self, *, durable: bool = False) -> Generator[None, None, None]:
+        def open_batch(self, *, durable: bool = False) -> Generator[None]:
             with super().open_batch(durable=durable):
                 yield
                 if self._depth == 1 and next(commits) == fatal_commit:

@@ -10,17 +10,16 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from system_tools import ROOT
 from waiting import PollTimer
 
-T = TypeVar("T")
 SCRIPT = ROOT / "scripts/cluster"
 TIMEOUT_S = 300.0
 
 
-def wait_for(poll: Callable[[], T], what: str) -> T:
+def wait_for[T](poll: Callable[[], T], what: str) -> T:
     """Return the first truthy result of `poll`."""
     timer = PollTimer(TIMEOUT_S)
     while not (result := poll()):

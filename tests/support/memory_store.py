@@ -11,7 +11,7 @@ import threading
 from collections import Counter
 from collections.abc import Collection, Generator, Iterable, Sequence
 from contextlib import contextmanager
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec.structs import astuple
 
@@ -46,8 +46,6 @@ from comity.protocol.errors import LocalProtocolError, StoreError
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.kinds import Log
 
-_K = TypeVar("_K")
-_V = TypeVar("_V")
 _ABSENT: Final = object()
 
 
@@ -96,7 +94,7 @@ class MemoryStore:
         self._copied = at
 
     @contextmanager
-    def open_batch(self, *, durable: bool = False) -> Generator[None, None, None]:
+    def open_batch(self, *, durable: bool = False) -> Generator[None]:
         with self._lock:
             self._require_open()
             if self._depth and durable and not self._durable:
@@ -133,7 +131,7 @@ class MemoryStore:
         if self._closed:
             raise StoreError("the store in memory is closed")
 
-    def _set_with_undo(self, table: dict[_K, _V], key: _K, value: _V) -> None:
+    def _set_with_undo[K, V](self, table: dict[K, V], key: K, value: V) -> None:
         """Set `table[key]`, and log the previous value so that the batch can be rolled back."""
         self._undo.append((table, key, table.get(key, _ABSENT)))
         table[key] = value

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import re
 import subprocess
 import time
 from collections import Counter
@@ -27,7 +26,7 @@ _PASSED = pytest.StashKey[list[str]]()
 
 
 def get_test_id(item: pytest.Item) -> str:
-    """Return a test's node ID, without the group that xdist appends to it, and with very long parameters shortened."""
+    """Return a test's node ID, with very long parameters shortened."""
     name = item.name
     if len(name) > NAME_CHARS_MAX:
         name = f"{name[:NAME_CHARS_MAX]}...{hashlib.sha256(name.encode()).hexdigest()[:8]}]"
@@ -149,7 +148,7 @@ class JournalWriter:
         entry = getattr(report, "journal_entry", None)
         # xdist reports a crashed worker outside the phases of its test, which therefore has no entry yet.
         if report.when == "???":
-            entry = {"test": re.sub(r"@[^\]]*$", "", report.nodeid)}
+            entry = {"test": report.nodeid}
         if entry is None:
             return
         # A crash or a failed subtest has its own report, and fails the test even if all of its phases pass.

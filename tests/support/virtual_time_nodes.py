@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -22,7 +22,6 @@ from memory_coalition import ENGINES, START, MemoryCoalition, MemoryOrganization
 from memory_network import MemoryNetwork, MemoryTransport
 from memory_store import MemoryStore
 
-T = TypeVar("T")
 GOSSIP = True
 """Whether nodes gossip. The `gossip` fixture runs every test of a module with and without gossip, because no behavior
 may depend on it.
@@ -60,7 +59,7 @@ class TrioClock:
 class InlineRunner:
     """A runner that calls functions directly instead of on the worker thread, so virtual time can't pass meanwhile."""
 
-    async def run(self, function: Callable[[], T]) -> T:
+    async def run[T](self, function: Callable[[], T]) -> T:
         await trio.lowlevel.checkpoint()
         return function()
 

@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from itertools import groupby
 from operator import itemgetter
-from typing import TYPE_CHECKING, Annotated, Final, TypeVar
+from typing import TYPE_CHECKING, Annotated, Final
 
 from comity.libraries.phrases import format_count
 from comity.node.cli.terminal.commands import create_command_group, register_command
@@ -39,7 +39,6 @@ app = create_command_group(
     "audit-mode", "Run assets without enforcement, and report what the policy would change."
 )
 
-_T = TypeVar("_T")
 _OUTCOME_ORDER: Final = ("refuse", "held", "defer", "restrict", "execute", "ungoverned")
 """The order of outcomes in the report. Assets for which the policy would change something come first."""
 _GROUPING_KEY: Final = itemgetter("outcome", "message", "in_newest", "outdated", "readers", "advice")
@@ -225,9 +224,9 @@ def _sign_change(signing: SigningContext) -> str:
     return ""
 
 
-def _call_node(
-    signing: SigningContext, online: Callable[[], _T], offline: Callable[[CoalitionCore], _T]
-) -> _T:
+def _call_node[T](
+    signing: SigningContext, online: Callable[[], T], offline: Callable[[CoalitionCore], T]
+) -> T:
     """Call `online`, or open the node and call `offline` if it is stopped. Wait while it is starting or stopping."""
     from comity.node.client.node_errors import NodeNotRunningError, NodeStartingError
     from comity.node.store.lock import StoreInUseError

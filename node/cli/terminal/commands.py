@@ -8,7 +8,7 @@ import inspect
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from typing import Annotated, Any, Final, ParamSpec, cast, get_args
+from typing import Annotated, Any, Final, cast, get_args
 
 import typer
 from typer.core import TyperGroup
@@ -21,7 +21,6 @@ from comity.node.cli.terminal.output import print_json
 from comity.node.messages.escaping import escape_invisible
 from comity.protocol.errors import ComityError, ConfigError
 
-P = ParamSpec("P")
 HELP_ALL: Final = "comity.help_all"
 NODE_EXTRA_PACKAGES: Final = frozenset(
     {"hypercorn", "libp2p", "multiaddr", "prometheus_client", "starlette", "structlog", "trio"}
@@ -43,7 +42,7 @@ def create_command_group(name: str = "", text: str = "") -> typer.Typer:
     )
 
 
-def register_command(
+def register_command[**P](
     group: typer.Typer,
     name: str,
     *examples: str,
@@ -221,7 +220,7 @@ def _hide_flag_metavars(command: Any) -> None:
         _hide_flag_metavars(subcommand)
 
 
-def _wrap_for_each_coalition(command: Callable[P, None]) -> Callable[P, None]:
+def _wrap_for_each_coalition[**P](command: Callable[P, None]) -> Callable[P, None]:
     """Wrap a read-only command to run once per coalition, if the node has several and the user didn't choose one.
 
     With `--json`, the command is never repeated, so the user must choose a coalition.
@@ -262,7 +261,7 @@ def _require_directory_on_worker(at: CommonOptions | None) -> None:
         at.load_signing_context().require_node_directory()
 
 
-def _wrap_command(command: Callable[P, None], option_help: Mapping[str, str]) -> Callable[P, None]:
+def _wrap_command[**P](command: Callable[P, None], option_help: Mapping[str, str]) -> Callable[P, None]:
     """Wrap a command function to add the shared CLI options, and to report errors with an exit status.
 
     The function receives the shared options, such as `--json`, as a single object in its `at` parameter.

@@ -80,7 +80,7 @@ EXIT_STATUS_HELP: Final = "[bold]Exit status:[/bold] {}.".format(
 
 
 @contextmanager
-def prefix_errors_with_path(file: Path) -> Generator[None, None, None]:
+def prefix_errors_with_path(file: Path) -> Generator[None]:
     """Prefix the message of any `ConfigError` raised in the `with` block with the path `file`."""
     try:
         yield

@@ -87,9 +87,7 @@ class ProgressLine:
 
 
 @contextmanager
-def show_progress(
-    text: str, *, as_json: bool, console: Console | None = None
-) -> Generator[ProgressLine, None, None]:
+def show_progress(text: str, *, as_json: bool, console: Console | None = None) -> Generator[ProgressLine]:
     """Show a progress line while the `with` block runs, if the block takes longer than half a second.
 
     Args:

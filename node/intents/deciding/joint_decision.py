@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import Final, TypeAlias, TypeVar
+from typing import Final, TypeAlias
 
 import msgspec
 
@@ -43,7 +43,6 @@ from comity.protocol.decision_inputs.column_classes import KEY_BYTES
 from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS
 from comity.protocol.serialization.name_escaping import unescape_column_name
 
-T = TypeVar("T")
 OutputKey: TypeAlias = tuple[str, str]
 """An output of a step, identified as `(asset, partition)`."""
 QUORUM_GRACE_S: Final = 15
@@ -248,7 +247,7 @@ def _combine_member_votes(responses: Sequence[StepResponse]) -> dict[str, str]:
     return {m: min((part.votes[m] for part in responses if m in part.votes), key=rank_vote) for m in members}
 
 
-def deduplicate_by_json(values: Iterable[T]) -> list[T]:
+def deduplicate_by_json[T](values: Iterable[T]) -> list[T]:
     """Remove duplicate values while preserving order, comparing them as JSON because they are not hashable."""
     return list({msgspec.json.encode(value): value for value in values}.values())
 

@@ -6,7 +6,7 @@ The checks run both on the step's own node and on the node of the input's writer
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Final, Literal, TypeVar
+from typing import Final, Literal
 
 from comity.attestation.evaluation.claims import list_permitted_groups
 from comity.attestation.state_machines.supporting_records import get_authority_chain
@@ -29,14 +29,13 @@ _REQUEST_OVERHEAD_BYTES: Final = 64 * KEYS_MAX
 """Space reserved in a frame for the version IDs and the signatures."""
 _LAPSED_PERMIT_CAUSES: Final = ("permit_expired", "voted_twice")
 """The causes after which the same request may receive a new permit."""
-U = TypeVar("U", bound=AccessKind)
 
 
 def _get_refusal_code(use: AccessKind) -> str:
     return "fetch_refused" if use == "fetch" else "key_refused"
 
 
-def authorize_reader(request: AccessRequest[U]) -> AccessGrant[U]:
+def authorize_reader[U: AccessKind](request: AccessRequest[U]) -> AccessGrant[U]:
     """Check that a step may have the decryption keys or files that it requests, and return proof of the check.
 
     If access is denied, the first failed condition determines the error code:

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import BinaryIO, Final, Self, TypeAlias, TypeVar
+from typing import BinaryIO, Final, Self, TypeAlias
 
 from comity.protocol.exchange.sealing import compute_salted_digest
 from comity.steps.tables.open_file import READ_CHUNK_BYTES, OpenFile
@@ -108,10 +108,7 @@ class LargeFile:
         return data
 
 
-F = TypeVar("F", InMemoryFile, LargeFile)
-
-
-def apply_salt(file: F, salt: bytes) -> F:
+def apply_salt[F: (InMemoryFile, LargeFile)](file: F, salt: bytes) -> F:
     """Return a copy of `file`, an object that holds a file and its digest, with `salt` mixed into the digest.
 
     The original digest must be unsalted. `salt` may be empty.

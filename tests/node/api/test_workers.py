@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 import trio
@@ -69,10 +69,8 @@ from memory_coalition import NORTH
 from older_stores import execute_sql
 from worker_host import run_worker_host
 
-T = TypeVar("T")
 
-
-async def call_as_worker(access: WorkerAccess, call: Callable[[NodeClient], T]) -> T:
+async def call_as_worker[T](access: WorkerAccess, call: Callable[[NodeClient], T]) -> T:
     client = NodeClient.from_worker_access(access)
     return await trio.to_thread.run_sync(lambda: call(client))
 
@@ -356,7 +354,7 @@ async def test_retry_after_lost_response_is_idempotent(
         with proxy.serve() as access:
             client = RetryingClient(NodeClient.from_worker_access(access), 20.0)
 
-            async def call_with_retry(call: Callable[[NodeClient], T]) -> T:
+            async def call_with_retry[T](call: Callable[[NodeClient], T]) -> T:
                 """The answer after a cut, which is that of a request that nobody cuts."""
                 proxy.cuts.append(cut)
                 before = len(proxy.arrived)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 import trio
@@ -26,7 +26,6 @@ from manual_clock import ManualClock
 from memory_coalition import BOARD, ENGINES, NORTH, SOUTH, START, MemoryCoalition
 from memory_store import MemoryStore
 
-T = TypeVar("T")
 LIAR = f"spiffe://{SOUTH}/node/n1"
 HONEST = f"spiffe://{BOARD}/node/n1"
 
@@ -37,7 +36,7 @@ class OneAtATime:
     def __init__(self) -> None:
         self._lock = trio.Lock()
 
-    async def run(self, function: Callable[[], T]) -> T:
+    async def run[T](self, function: Callable[[], T]) -> T:
         async with self._lock:
             with trio.move_on_after(1):
                 await trio.sleep_forever()

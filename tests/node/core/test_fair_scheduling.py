@@ -6,7 +6,7 @@ import math
 import threading
 from collections.abc import Callable
 from types import SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 import trio
@@ -18,8 +18,6 @@ from comity.node.core.service import CoalitionService
 from comity.node.core.worker_thread import WorkerThread
 from memory_store import MemoryStore
 
-T = TypeVar("T")
-
 
 class OneAtATime:
     """A runner that takes a second for each call, one after the other."""
@@ -27,7 +25,7 @@ class OneAtATime:
     def __init__(self) -> None:
         self._lock = trio.Lock()
 
-    async def run(self, function: Callable[[], T]) -> T:
+    async def run[T](self, function: Callable[[], T]) -> T:
         async with self._lock:
             with trio.move_on_after(1):
                 await trio.sleep_forever()

@@ -13,10 +13,11 @@ import comity
 from dbt_shop import Shop, select
 from export_shop import ExportShop, build_export_policy, read_sent_rows
 from postgresql_server import run_postgresql
-from study_coalitions import (, wait_until_truthy
+from study_coalitions import (
     INSTITUTE,
     back_up_node,
     run_study_harness,
+    wait_until_truthy,
 )
 
 pytestmark = pytest.mark.slow

@@ -1,0 +1,1 @@
+"""Lets tests and earlier releases import libp2p directly. Comity itself uses `gossip/libp2p_imports.py`."""
