@@ -17,7 +17,6 @@ from comity.attestation.authority.signing import Signer, sign_record
 from comity.attestation.authority.verification import KeyDirectory, verify_record
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.limits import SALT_BYTES
-from comity.protocol.serialization.body_decoding import B
 from comity.protocol.serialization.encoding import CanonicalStruct, encode
 from comity.protocol.serialization.envelope import Header, SignedRecord, build_body_reference
 from comity.protocol.serialization.identifiers import PRODUCTION
@@ -98,7 +97,7 @@ class SigningIdentity:
             number=number,
         )
 
-    def create_verified_record(
+    def create_verified_record[B: CanonicalStruct](
         self, directory: KeyDirectory, body: B, at: int, **header: Any
     ) -> VerifiedRecord[B]:
         """Sign a record like `create_record`, and then verify it.

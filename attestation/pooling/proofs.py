@@ -32,7 +32,8 @@ from comity.protocol.pooling.records import (
 )
 from comity.protocol.pooling.response_validation import decode_site_response
 from comity.protocol.pooling.terms import TableTerms
-from comity.protocol.serialization.body_decoding import B, DecodedRecord, try_decode_record
+from comity.protocol.serialization.body_decoding import DecodedRecord, try_decode_record
+from comity.protocol.serialization.encoding import CanonicalStruct
 from comity.protocol.serialization.kinds import KIND_BY_BODY_TYPE
 
 
@@ -72,7 +73,7 @@ class _ProofRecords:
         _require(len(questions) == 1, "a proof must contain exactly one pooled query")
         self.question = questions[0]
 
-    def get(self, record_id: bytes | None, body_type: type[B]) -> DecodedRecord[B]:
+    def get[B: CanonicalStruct](self, record_id: bytes | None, body_type: type[B]) -> DecodedRecord[B]:
         record = try_decode_record(self._by_id.get(record_id or b""), body_type)
         if record is None:
             raise VerificationError(
@@ -80,7 +81,7 @@ class _ProofRecords:
             )
         return record
 
-    def list_targets(self, body_type: type[B]) -> list[DecodedRecord[B]]:
+    def list_targets[B: CanonicalStruct](self, body_type: type[B]) -> list[DecodedRecord[B]]:
         return list(
             filter(
                 None,

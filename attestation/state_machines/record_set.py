@@ -60,7 +60,6 @@ from comity.protocol.decision_inputs.unread_records import decode_header_summary
 from comity.protocol.decision_inputs.vouchers import Voucher
 from comity.protocol.errors import DecodeError, LocalProtocolError, StoreError, VerificationError
 from comity.protocol.limits import ADVERSE_PER_VOTE_MAX, VOTE_REQUEST_AHEAD_S
-from comity.protocol.serialization.body_decoding import B
 from comity.protocol.serialization.encoding import CanonicalStruct, encode
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.identifiers import sha256
@@ -397,7 +396,7 @@ class RecordSet:
         """Return the taxonomy or policy record whose body has `digest`, choosing the smallest ID if several match."""
         return self.get(self._by_body.get((kind, digest)))
 
-    def _find_body(self, body_type: type[B], digest: bytes) -> B | None:
+    def _find_body[B: CanonicalStruct](self, body_type: type[B], digest: bytes) -> B | None:
         record = self.find_by_body_digest(KIND_BY_BODY_TYPE[body_type], digest)
         return record.body if has_body_type(record, body_type) else None
 
@@ -742,7 +741,9 @@ class RecordSet:
     @overload
     def get(self, record_id: bytes | None) -> AnyRecord | None: ...
     @overload
-    def get(self, record_id: bytes | None, body_type: type[B]) -> VerifiedRecord[B] | None: ...
+    def get[B: CanonicalStruct](
+        self, record_id: bytes | None, body_type: type[B]
+    ) -> VerifiedRecord[B] | None: ...
     def get(
         self, record_id: bytes | None, body_type: type[CanonicalStruct] = CanonicalStruct
     ) -> AnyRecord | None:
@@ -763,11 +764,13 @@ class RecordSet:
                 record = self.peek(record_id)
         return record if has_body_type(record, body_type) else None
 
-    def get_all(self, ids: Iterable[bytes | None], body_type: type[B]) -> list[VerifiedRecord[B]]:
+    def get_all[B: CanonicalStruct](
+        self, ids: Iterable[bytes | None], body_type: type[B]
+    ) -> list[VerifiedRecord[B]]:
         """Return the known records among `ids` whose bodies are of `body_type`, in the order of `ids`."""
         return filter_by_body_type(body_type, map(self.get, ids))
 
-    def list_by_type(self, body_type: type[B]) -> list[VerifiedRecord[B]]:
+    def list_by_type[B: CanonicalStruct](self, body_type: type[B]) -> list[VerifiedRecord[B]]:
         """Return all governance records, such as policies or credentials, of the type `body_type`, sorted by ID."""
         return cast("list[VerifiedRecord[B]]", self.state.list_by_kind(KIND_BY_BODY_TYPE[body_type]))
 

@@ -71,7 +71,7 @@ from comity.protocol.limits import (
     VOTE_REQUEST_PAST_S,
     VOTE_REQUESTS_PER_INTENT_MAX,
 )
-from comity.protocol.serialization.body_decoding import B
+from comity.protocol.serialization.encoding import CanonicalStruct
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.verified import VerifiedRecord
 
@@ -655,7 +655,9 @@ class Requester:
         stored = (*tracked.list_signed_votes(), tracked.refusal.record)
         return (StoreOwnRecords(stored), *self._set_status(tracked, "refused"))
 
-    def _sign_intent_record(self, tracked: TrackedIntent, body: B, at: int) -> VerifiedRecord[B]:
+    def _sign_intent_record[B: CanonicalStruct](
+        self, tracked: TrackedIntent, body: B, at: int
+    ) -> VerifiedRecord[B]:
         """Sign a record about an intent, without adding it to the record set."""
         intent = tracked.intent
         directory = self._record_set.directory

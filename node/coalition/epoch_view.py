@@ -40,7 +40,8 @@ from comity.protocol.bodies.governance import (
 from comity.protocol.bodies.outcome import Need, Obligation
 from comity.protocol.errors import ConfigError, DecodeError
 from comity.protocol.pooling.terms import TableTerms
-from comity.protocol.serialization.body_decoding import B, decode_body
+from comity.protocol.serialization.body_decoding import decode_body
+from comity.protocol.serialization.encoding import CanonicalStruct
 from comity.protocol.serialization.envelope import SignedRecord
 
 JsonObject = dict[str, Any]
@@ -200,7 +201,7 @@ def get_epoch_taxonomy(file: CoalitionFile, epoch: SignedRecord) -> Taxonomy | N
     return _decode_record_body(record, Taxonomy) if record is not None else None
 
 
-def _decode_record_body(record: SignedRecord, body_type: type[B]) -> B:
+def _decode_record_body[B: CanonicalStruct](record: SignedRecord, body_type: type[B]) -> B:
     try:
         return decode_body(record, body_type)
     except DecodeError as exc:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from comity.node.core.coalitions import BaseCore, C
+from comity.node.core.coalitions import BaseCore
 from comity.node.core.intent_state import IntentState, decode_intent_state
 from comity.protocol.bodies.contradictions import VersionSlot
 from comity.protocol.bodies.execution import Intent, MaterializationRecord
@@ -26,7 +26,7 @@ def load_intent_state(core: BaseCore, intent: bytes) -> IntentState:
     return decode_intent_state(row.state) if row is not None else IntentState()
 
 
-def list_linked_intents(core: C, intent: bytes) -> list[tuple[C, bytes]]:
+def list_linked_intents[C: BaseCore](core: C, intent: bytes) -> list[tuple[C, bytes]]:
     """Given one of a step's intents, list all of that step's intents, starting with the step's first intent.
 
     A step has one intent in each coalition that votes on the step. Each item is a pair of the coalition's core (the

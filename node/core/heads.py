@@ -20,7 +20,7 @@ from typing import TypeAlias
 from comity.attestation.state_machines.invalidation import resolve_head_version
 from comity.attestation.state_machines.record_set import RecordSet
 from comity.attestation.state_machines.releases import list_versions_since_last_copy
-from comity.node.core.coalitions import BaseCore, C
+from comity.node.core.coalitions import BaseCore
 from comity.node.store.head_names import ALL_PREVIEWS, build_head_name, list_head_names
 from comity.node.store.rows import Head
 from comity.protocol.bodies.execution import (
@@ -109,7 +109,9 @@ def list_effective_heads(
     return [find_readable_head(core, newest[key]) or newest[key] for key in sorted(newest)]
 
 
-def find_latest_heads(cores: Iterable[C], asset: str, partition: str, realm: str) -> dict[C, bytes]:
+def find_latest_heads[C: BaseCore](
+    cores: Iterable[C], asset: str, partition: str, realm: str
+) -> dict[C, bytes]:
     """Find a partition's latest version across coalitions, and return its record ID in each coalition that has it.
 
     The latest version is the one with the highest version number, because all coalitions share one numbering. The

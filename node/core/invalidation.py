@@ -37,7 +37,7 @@ from comity.node.core.heads import list_effective_heads
 from comity.protocol.bodies.contradictions import get_version_slot
 from comity.protocol.bodies.execution import MaterializationRecord, Observation, Verification
 from comity.protocol.bodies.outcome import Cause
-from comity.protocol.serialization.body_decoding import B
+from comity.protocol.serialization.encoding import CanonicalStruct
 from comity.protocol.serialization.envelope import SignedRecord
 from comity.protocol.serialization.verified import VerifiedRecord, filter_by_body_type, has_body_type
 
@@ -244,7 +244,9 @@ def _propagate_failed_checks(core: BaseCore, version: VerifiedRecord[Materializa
                 other.publish([report])
 
 
-def _exclude_withdrawn_reports(core: BaseCore, reports: list[VerifiedRecord[B]]) -> list[VerifiedRecord[B]]:
+def _exclude_withdrawn_reports[B: CanonicalStruct](
+    core: BaseCore, reports: list[VerifiedRecord[B]]
+) -> list[VerifiedRecord[B]]:
     find_adverse = core.record_set.list_adverse_records
     return [r for r in reports if all(record.header.kind != "revocation" for record in find_adverse({r.id}))]
 

@@ -25,7 +25,7 @@ from comity.attestation.evaluation.recognition import (
 )
 from comity.attestation.state_machines.releases import allows_transfer, was_exported_to
 from comity.attestation.state_machines.voucher_lookup import find_covering_vouchers, iter_valid_vouchers
-from comity.node.core.coalitions import BaseCore, C
+from comity.node.core.coalitions import BaseCore
 from comity.node.core.crossings import get_crossing_slots
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, PartitionGroup
 from comity.protocol.bodies.governance import Recognition
@@ -114,7 +114,7 @@ def get_active_recognitions(core: BaseCore) -> dict[bytes, Recognition]:
     return governance.get_active_recognitions(core.clock.now()) if governance is not None else {}
 
 
-def list_recognized_source_cores(core: C) -> list[C]:
+def list_recognized_source_cores[C: BaseCore](core: C) -> list[C]:
     """List the node's other coalitions from which a given coalition accepts vouchers.
 
     Each coalition is represented by its core, the object that manages its records. A coalition is omitted if this

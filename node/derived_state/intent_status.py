@@ -32,7 +32,7 @@ from comity.protocol.bodies.execution import (
 )
 from comity.protocol.bodies.governance import Revocation
 from comity.protocol.bodies.outcome import Cause, Need, merge_reasons
-from comity.protocol.serialization.body_decoding import B
+from comity.protocol.serialization.encoding import CanonicalStruct
 from comity.protocol.serialization.kinds import KIND_BY_BODY_TYPE
 from comity.protocol.serialization.verified import Decision, VerifiedRecord, has_body_type
 
@@ -86,7 +86,7 @@ def find_latest_decision(core: CoalitionCore, intent: VerifiedRecord[Intent]) ->
     return max(decisions, key=lambda r: (r.body.t, r.header.at, r.id), default=None)
 
 
-def _load_member_records(
+def _load_member_records[B: CanonicalStruct](
     core: CoalitionCore, intent: bytes, body_type: type[B], member: str
 ) -> list[VerifiedRecord[B]]:
     """Load and verify the records of one type that a given member wrote about an intent.

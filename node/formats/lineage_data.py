@@ -24,7 +24,7 @@ from comity.protocol.bodies.execution import Content, Intent, MaterializationRec
 from comity.protocol.bodies.outcome import Cause
 from comity.protocol.errors import ConfigError, DecodeError
 from comity.protocol.exchange.bundle import Bundle, list_requested_targets
-from comity.protocol.serialization.body_decoding import B, DecodedRecord, try_decode_record
+from comity.protocol.serialization.body_decoding import DecodedRecord, try_decode_record
 from comity.protocol.serialization.encoding import CanonicalStruct
 from comity.protocol.serialization.envelope import Header, SignedRecord
 from comity.protocol.serialization.name_escaping import add_indefinite_article
@@ -62,7 +62,7 @@ class RecordReader:
             raise _build_missing_record_error(record)
         return signed.header
 
-    def get_body(self, record: bytes, body_type: type[B]) -> B:
+    def get_body[B: CanonicalStruct](self, record: bytes, body_type: type[B]) -> B:
         decoded_record = self.find(record)
         if decoded_record is None or not isinstance(decoded_record.body, body_type):
             raise _build_missing_record_error(record)

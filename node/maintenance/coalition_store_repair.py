@@ -42,7 +42,8 @@ from comity.node.intents.execution.verifications import record_check_result
 from comity.node.messages.coded_reasons import convert_cause_to_reason
 from comity.node.store.rows import QUERY_ROWS_MAX
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, Observation, PartitionGroup, Start
-from comity.protocol.serialization.body_decoding import B, DecodedRecord, decode_body
+from comity.protocol.serialization.body_decoding import DecodedRecord, decode_body
+from comity.protocol.serialization.encoding import CanonicalStruct
 from comity.protocol.serialization.kinds import KIND_BY_BODY_TYPE
 from comity.protocol.serialization.name_escaping import unescape_column_name
 from comity.protocol.serialization.verified import VerifiedRecord, filter_by_body_type
@@ -125,7 +126,9 @@ def _log_repair(core: CoalitionCore, kind: str, asset: str) -> None:
     log.info("twin_written", name=core.name, kind=kind, asset=asset)
 
 
-def _load_recent_own_records(core: CoalitionCore, body_type: type[B]) -> list[DecodedRecord[B]]:
+def _load_recent_own_records[B: CanonicalStruct](
+    core: CoalitionCore, body_type: type[B]
+) -> list[DecodedRecord[B]]:
     """Load this organization's most recent records of one kind, without verifying them again."""
     records = core.store.find_by_kind(
         KIND_BY_BODY_TYPE[body_type], coalition=core.coalition, member=core.identity.member

@@ -19,11 +19,11 @@ from comity.protocol.bodies.accountability import MisbehaviorProof
 from comity.protocol.bodies.contradictions import decode_proof_records
 from comity.protocol.bodies.execution import Intent, MaterializationRecord, Permit, VoteRequest
 from comity.protocol.decision_inputs.vouchers import Voucher
-from comity.protocol.serialization.body_decoding import DecodedRecord, R
+from comity.protocol.serialization.body_decoding import DecodedRecord
 from comity.protocol.serialization.encoding import CanonicalStruct
 
 
-def collect_lineage(
+def collect_lineage[R: DecodedRecord[CanonicalStruct]](
     materialization_ids: Iterable[bytes], find: Callable[[bytes], R | None]
 ) -> tuple[dict[bytes, R], tuple[bytes, ...]]:
     """Return the records needed to verify the given materializations, keyed by ID, and the IDs of missing records."""
@@ -54,7 +54,7 @@ def collect_lineage(
     return found, tuple(sorted(records.keys() - found.keys()))
 
 
-def collect_request_dependencies(
+def collect_request_dependencies[R: DecodedRecord[CanonicalStruct]](
     vote_request: VoteRequest,
     intent: DecodedRecord[CanonicalStruct] | None,
     find: Callable[[bytes], R | None],
@@ -112,7 +112,7 @@ def list_intent_credentials(records: Iterable[DecodedRecord[CanonicalStruct]]) -
     return tuple(record.body.credential for record in records if isinstance(record.body, Intent))
 
 
-def iter_transitive_dependencies(
+def iter_transitive_dependencies[R: DecodedRecord[CanonicalStruct]](
     targets: Iterable[bytes], find: Callable[[bytes], R | None]
 ) -> Iterator[tuple[bytes, R | None]]:
     """Yield the ID and record of each target and of all its direct and indirect dependencies.
@@ -143,7 +143,7 @@ def iter_transitive_dependencies(
                 queue.append(dependency)
 
 
-def collect_with_dependencies(
+def collect_with_dependencies[R: DecodedRecord[CanonicalStruct]](
     targets: Iterable[bytes], find: Callable[[bytes], R | None]
 ) -> tuple[dict[bytes, R], tuple[bytes, ...]]:
     """Return the target records and all their dependencies, keyed by ID, and the IDs of missing records."""

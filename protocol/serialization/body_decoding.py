@@ -12,7 +12,7 @@ from comity.protocol.serialization.kinds import KIND_BY_BODY_TYPE
 
 
 @dataclass(frozen=True, slots=True)
-class DecodedRecord[B_co: CanonicalStruct]:
+class DecodedRecord[B: CanonicalStruct]:
     """A signed record together with its decoded body.
 
     This is sufficient for displaying or pruning a record from the node's own store, because the record was verified
@@ -20,7 +20,7 @@ class DecodedRecord[B_co: CanonicalStruct]:
     """
 
     record: SignedRecord
-    body: B_co
+    body: B
 
     @property
     def id(self) -> bytes:

@@ -12,14 +12,14 @@ from typing import Literal, TypeAlias, TypeGuard
 from comity.protocol.bodies.execution import Permit, Refusal
 from comity.protocol.errors import LocalProtocolError
 from comity.protocol.limits import INT_MAX
-from comity.protocol.serialization.body_decoding import B, B_co, DecodedRecord
+from comity.protocol.serialization.body_decoding import DecodedRecord
 from comity.protocol.serialization.encoding import CanonicalStruct
 
 Role: TypeAlias = Literal["members", "organization", "ballot", "node", "subject"]
 
 
 @dataclass(frozen=True, slots=True)
-class VerifiedRecord(DecodedRecord[B_co]):
+class VerifiedRecord[B: CanonicalStruct](DecodedRecord[B]):
     """A record whose signature has been verified against a key that the authoring member is responsible for.
 
     The signing key may be the member's organization key. Otherwise, it is authorized by a chain of records that leads
@@ -44,7 +44,7 @@ class VerifiedRecord(DecodedRecord[B_co]):
     def is_adverse(self) -> bool:
         return self.record.kind.is_adverse(self.record.header.outcome)
 
-    def as_type(self, body_type: type[B]) -> VerifiedRecord[B]:
+    def as_type[B: CanonicalStruct](self, body_type: type[B]) -> VerifiedRecord[B]:
         """Return this record with its type narrowed to `body_type`, for callers that already know its kind.
 
         Raises:
@@ -62,7 +62,9 @@ AnyRecord: TypeAlias = VerifiedRecord[CanonicalStruct]
 Decision: TypeAlias = VerifiedRecord[Permit | Refusal]
 
 
-def has_body_type(record: AnyRecord | None, body_type: type[B]) -> TypeGuard[VerifiedRecord[B]]:
+def has_body_type[B: CanonicalStruct](
+    record: AnyRecord | None, body_type: type[B]
+) -> TypeGuard[VerifiedRecord[B]]:
     """Check whether `record` is not `None` and its body is an instance of `body_type`."""
     return record is not None and isinstance(record.body, body_type)
 
@@ -71,6 +73,8 @@ def is_decision(record: AnyRecord | None) -> TypeGuard[Decision]:
     return record is not None and isinstance(record.body, Permit | Refusal)
 
 
-def filter_by_body_type(body_type: type[B], records: Iterable[AnyRecord | None]) -> list[VerifiedRecord[B]]:
+def filter_by_body_type[B: CanonicalStruct](
+    body_type: type[B], records: Iterable[AnyRecord | None]
+) -> list[VerifiedRecord[B]]:
     """Return the records whose body is an instance of `body_type`, in their original order."""
     return [record for record in records if has_body_type(record, body_type)]
