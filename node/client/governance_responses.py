@@ -4,7 +4,8 @@ As in `node/client/responses.py`, these types describe JSON, and each field's do
 document.
 """
 
-from __future__ import annotations
+# Annotations are not postponed here: on Python 3.14, msgspec cannot resolve those that a TypedDict in another module
+# inherits.
 
 from typing import TYPE_CHECKING, Any, Literal, NotRequired, TypeAlias, TypedDict
 

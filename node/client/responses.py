@@ -7,7 +7,8 @@ versions, reasons, and governance, and `node/client/step_schemas.py` defines the
 Digests and IDs are lowercase hex, times are integer Unix seconds, and records are base64-encoded.
 """
 
-from __future__ import annotations
+# Annotations are not postponed here: on Python 3.14, msgspec cannot resolve those that a TypedDict in another module
+# inherits.
 
 from typing import TYPE_CHECKING, Any, Literal, NotRequired, TypeAlias, TypedDict
 
@@ -142,6 +143,17 @@ class WaitingSummary(IntentSummary):
     """Whether the node will proceed automatically, without anyone taking action."""
     version: NotRequired[str]
     """The ID of a version that is awaiting approval before it is copied. Such an entry has no `intent`."""
+
+
+class RequestFact(TypedDict):
+    """A fact about an intent, written for the person who approves it."""
+
+    label: str
+    """The topic of the fact, such as `Purpose`. Labels and wording may change between releases."""
+    lines: list[list[Any]]
+    """The lines, each split into parts. Strings are Comity's own text. Objects have a `name` with text supplied by
+    someone else.
+    """
 
 
 class WaitingIntent(WaitingSummary):
@@ -320,17 +332,6 @@ class AgentStatement(TypedDict):
     """The salt, in hex."""
     text: str
     """The SQL exactly as the agent wrote it."""
-
-
-class RequestFact(TypedDict):
-    """A fact about an intent, written for the person who approves it."""
-
-    label: str
-    """The topic of the fact, such as `Purpose`. Labels and wording may change between releases."""
-    lines: list[list[Any]]
-    """The lines, each split into parts. Strings are Comity's own text. Objects have a `name` with text supplied by
-    someone else.
-    """
 
 
 class IntentDetails(IntentSummary, IntentVotesAndDeclines, OwnIntentFields):

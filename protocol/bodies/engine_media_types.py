@@ -7,7 +7,8 @@ the table's digest was computed.
 Spec: docs/spec/table.md section 6.
 """
 
-from __future__ import annotations
+# Annotations are not postponed here: on Python 3.14, msgspec cannot resolve those that a TypedDict in another module
+# inherits.
 
 import re
 from collections.abc import Sequence

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
-import select
 import signal
 import subprocess
 import sys
@@ -18,9 +18,10 @@ from comity.node.dev.processes import ChildProcess, ChildProcessFailedError
 from demo_main.accounts import Account, can_read, choose_accounts
 from demo_main.processes import DemoError, Supervisor
 from demo_main.runs import PRELOADED_WITH_LIFELINES, SINGLE_THREAD_ENV
+from waiting import PollTimer
 
 ENV = {"PATH": "/usr/bin:/bin"}
-LINUX_ONLY = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has pidfd_open")
+LINUX_ONLY = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has /proc")
 FAMILY = "trap '' TERM; sleep 600 & echo $!; wait"
 """A shell that starts another process, says which; neither ends when asked."""
 
@@ -43,15 +44,11 @@ def wait_for_end(pid: int, within_s: float = 3 * GRACE_PERIOD_S) -> None:
 
     A shell that is about to start another program can lose SIGINT. It is killed after `GRACE_PERIOD_S`.
     """
-    try:
-        handle = os.pidfd_open(pid)
-    except ProcessLookupError:
-        return
-    try:
-        ready, _, _ = select.select([handle], [], [], within_s)
-        assert ready, f"process {pid} is still there"
-    finally:
-        os.close(handle)
+    timer = PollTimer(within_s)
+    # A process that has ended is in state Z until its parent collects its status.
+    with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+        while Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][0] != "Z":
+            timer.pause(f"process {pid} is still there")
 
 
 @pytest.mark.slow

@@ -50,7 +50,7 @@ def test_generated_unit_has_same_syscall_filter_as_shipped_unit(tmp_path: Path) 
         "os.nice(1)",
         "mmap.mmap(-1, 1, prot=mmap.PROT_WRITE | mmap.PROT_EXEC)",
         "socket.socket(socket.AF_PACKET, socket.SOCK_RAW)",
-        "os.fchmod(os.memfd_create('own'), 0o4700)",
+        "os.fchmod(os.pipe()[0], 0o4700)",
     ],
 )
 def test_filter_blocks_syscalls_that_unit_forbids(filter_command: list[str], statement: str) -> None:
