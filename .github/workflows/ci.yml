@@ -56,7 +56,8 @@ jobs:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
       - run: micromamba create --yes --prefix /opt/python --channel conda-forge "python=$(cat .python-version)" pip
-      - run: echo /opt/python/bin >>"$GITHUB_PATH"
+      - run: micromamba create --yes --prefix /opt/newest-python --channel conda-forge python=3.15
+      - run: printf '%s\n' /opt/newest-python/bin /opt/python/bin >>"$GITHUB_PATH"
       - if: matrix.suite == 'landing'
         run: .ci/run
       - if: matrix.suite == 'full'

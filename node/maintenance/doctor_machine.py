@@ -34,6 +34,7 @@ from comity.node.maintenance.doctor_findings import (
     build_warning_finding,
 )
 from comity.node.maintenance.service_unit import SYSTEM_UNITS, find_linked_units
+from comity.node.messages.commands import INSTALL_NODE_COMMAND
 from comity.node.messages.escaping import quote_for_shell
 from comity.node.node_dir.address import find_bind_problem, split_host_port
 from comity.node.node_dir.metrics_token import find_metrics_token_problem
@@ -109,22 +110,21 @@ def check_clock(context: DoctorContext) -> list[DoctorFinding]:
 def check_packages(_: DoctorContext) -> Iterator[DoctorFinding]:
     """Check that the packages a node needs are installed, and that pinned packages have the pinned version."""
     problems: list[DoctorFinding] = []
-    fix_command = "pip install '/path/to/comity[node]'"
     for name, pinned in _iter_required_packages():
         installed = _get_installed_version(name)
         if installed is None and name == "libp2p":
             text = f"The node can't connect to other members without this package. {_MISSING_PACKAGE_MESSAGE}"
-            problems.append(build_warning_finding("packages", text, fix_command, about=name))
+            problems.append(build_warning_finding("packages", text, INSTALL_NODE_COMMAND, about=name))
         elif (name, installed) == ("joserfc", None):
             # The settings check requires this package only if a login provider is configured.
             continue
         elif installed is None:
             problems.append(
-                build_error_finding("packages", _MISSING_PACKAGE_MESSAGE, fix_command, about=name)
+                build_error_finding("packages", _MISSING_PACKAGE_MESSAGE, INSTALL_NODE_COMMAND, about=name)
             )
         elif pinned and installed != pinned:
             text = f"Version {installed} is installed, but Comity requires {pinned}."
-            problems.append(build_error_finding("packages", text, fix_command, about=name))
+            problems.append(build_error_finding("packages", text, INSTALL_NODE_COMMAND, about=name))
     problem = check_cedar_version(_get_installed_version("cedarpy") or "none")
     if problem is not None:
         problems.append(build_error_finding("packages", str(problem), fix_command, about="cedarpy"))
@@ -359,7 +359,7 @@ def _check_store_schema(path: Path) -> DoctorFinding:
             f" but this version of Comity supports only schemas 1 to {SCHEMA_VERSION}."
         )
         problem += " Install a newer version from Comity's source directory."
-        return build_error_finding("store", problem, "pip install --upgrade '/path/to/comity[node]'")
+        return build_error_finding("store", problem, INSTALL_NODE_COMMAND)
     shutdown_text = (
         "was not closed cleanly and will be recovered when the node next starts"
         if has_pending_wal

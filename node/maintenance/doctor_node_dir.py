@@ -41,6 +41,7 @@ from comity.node.maintenance.doctor_findings import (
     build_warning_finding,
 )
 from comity.node.maintenance.key_renewal import has_dropped_key
+from comity.node.messages.commands import INSTALL_NODE_COMMAND
 from comity.node.messages.escaping import quote_for_shell
 from comity.node.node_dir.config import Config, read_config
 from comity.node.node_dir.keystore import is_encrypted, load_key
@@ -450,7 +451,7 @@ def check_evaluation_engine(context: DoctorContext) -> list[DoctorFinding]:
         f" and this version of Comity provides {known}."
     )
     problem += " Install a version with an accepted engine from Comity's source directory."
-    return [build_error_finding("engine", problem, "pip install '/path/to/comity[node]'")]
+    return [build_error_finding("engine", problem, INSTALL_NODE_COMMAND)]
 
 
 def check_policies(context: DoctorContext) -> Iterator[DoctorFinding]:

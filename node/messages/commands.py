@@ -1,12 +1,18 @@
-"""Adds `--coalition` or `--home` to the commands in a message, and lists the commands that need them."""
+"""The commands that messages suggest, and the `--coalition` or `--home` options that some of them need."""
 
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Callable, Collection
 from typing import Final
 
 from comity.node.messages.escaping import quote_for_shell
+
+INSTALL_NODE_COMMAND: Final = (
+    f"/path/to/comity/scripts/_uv pip install --python {quote_for_shell(sys.executable)} '.[node]'"
+)
+"""Installs or upgrades the `node` extra, which pip alone can't do on Python 3.14 or later."""
 
 
 def _parse_command_list(text: str) -> frozenset[str]:

@@ -29,19 +29,8 @@ from waiting import PollTimer
 pytestmark = pytest.mark.xdist_group("orchestrators")
 
 PACKAGES = {
-    # Its servers need packages of their time.
-    "airflow-3.0": [
-        "apache-airflow==3.0.0",
-        "fastapi==0.115.12",
-        "cadwyn==5.3.3",
-        "pydantic==2.11.5",
-        "httpx==0.27.0",
-        "structlog<25.4",
-        "uvicorn<0.35",
-        "svcs<25.2",
-        "cryptography<46",
-    ],
     "airflow-3.3": ["apache-airflow==3.3.*"],
+    "airflow-3.4": ["apache-airflow==3.4.*"],
     "prefect-3.9": ["prefect==3.9.*"],
 }
 OUTPUTS = {

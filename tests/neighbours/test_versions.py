@@ -1,6 +1,6 @@
 """Tests the demo and login through an HTTPS-inspecting proxy with other Python and dependency versions.
 
-The tests run on Python 3.13, and with the lowest versions that `pyproject.toml` allows.
+The tests run on Python 3.13, with the pinned versions and with the lowest versions that `pyproject.toml` allows.
 """
 
 import subprocess
@@ -38,18 +38,16 @@ def find_python(version):
 @pytest.fixture(scope="module", params=["python-3.13", "lowest"])
 def programs(request):
     if request.param == "lowest":
-        # The demo seals an asset. The oldest Airflow runs with the lowest `cryptography`.
-        version = "3.11"
+        # The demo seals an asset.
         choice = ("--resolution", "lowest-direct", "cryptography>=50")
     else:
-        version = "3.13"
         choice = ("--constraint", "scripts/tested_versions/comity.txt")
     # With the ranges among the arguments, an edit of one makes the environment anew.
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     extras = project["optional-dependencies"]
     ranges = [*project["dependencies"], *extras["node"], *extras["dagster"]]
     return install_python_environment(
-        request.param, *choice, *ranges, "-e", ".[node,dagster]", python=find_python(version)
+        request.param, *choice, *ranges, "-e", ".[node,dagster]", python=find_python("3.13")
     )
 
 
@@ -64,9 +62,7 @@ def inspecting_proxy(tmp_path_factory):
     """The address and the root of mitmproxy. It sends every request to a login provider on the loopback."""
     folder = tmp_path_factory.mktemp("proxy")
     (port,) = find_free_ports(1)
-    program = (
-        install_python_environment("mitmproxy", "mitmproxy==12.3.1", python=find_python("3.13")) / "mitmdump"
-    )
+    program = install_python_environment("mitmproxy", "mitmproxy==12.3.1") / "mitmdump"
     root = write_self_signed_certificate(folder, "proxy.example", critical=False).rename(
         folder / "mitmproxy-ca.pem"
     )

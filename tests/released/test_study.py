@@ -124,9 +124,7 @@ def study(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> It
     release = Path(__file__).parent / request.param
     with create_short_temp_dir() as folder:
         with tarfile.open(release / "study.tar.xz") as archive:
-            # The first releases of Python 3.11 know no `filter=`.
-            archive.extraction_filter = lambda member, _: member
-            archive.extractall(folder)  # noqa: S202  the archive is our own
+            archive.extractall(folder, filter="fully_trusted")  # noqa: S202  the archive is our own
         for store in folder.glob("*/store*.sqlite3"):
             adopt_store_file(store)
         manifest = json.loads((folder / "made.json").read_text())

@@ -1,6 +1,7 @@
 """Tests mixed versions: nodes and workers of the previous release work with the current code, and upgrade one by one.
 
 Every node, command, and step is a separate process, which imports either the release's source or the current one.
+The member that starts with the current code runs on the newest Python, in an environment installed as the manual says.
 """
 
 from __future__ import annotations
@@ -25,9 +26,11 @@ from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.decision_inputs.editions import Edition
 from in_process_nodes import build_clean_environment, create_short_temp_dir
 from ports import find_free_ports
+from third_party_environments import install_python_environment
 
 pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
+NEWEST_PYTHON = "3.15"
 PREVIOUS_RELEASE = "fd322400"
 PREVIOUS_VERSION = "0.8.0"
 PREVIOUS_EDITION = Edition.SIXTH
@@ -64,6 +67,7 @@ class Organization:
     node_source: Path
     step_source: Path
     stack: ExitStack
+    python: Path = Path(sys.executable)
     node: subprocess.Popen[str] | None = None
 
     @property
@@ -79,7 +83,7 @@ class Organization:
         if source != ROOT / "src":
             python_path += f":{ROOT}/tests/support/libp2p_placeholders"
         process = subprocess.Popen(
-            [sys.executable, "-P", *map(str, arguments)],
+            [self.python, "-P", *map(str, arguments)],
             cwd=self.folder,
             env=build_clean_environment(PYTHONPATH=python_path, COMITY_HOME=str(self.home)),
             stdin=subprocess.DEVNULL,
@@ -183,6 +187,8 @@ def test_mixed_versions_create_a_coalition_share_and_upgrade_one_by_one(
     organizations: list[Organization],
 ) -> None:
     institute, clinic, registry = organizations
+    programs = install_python_environment("newest-python", "-e", ".[node,tables]", python=NEWEST_PYTHON)
+    institute.python = programs / "python"
 
     # Only the institute has an address, so its node also relays between the other two.
     institute.initialize(f"127.0.0.1:{find_free_ports(1)[0]}")

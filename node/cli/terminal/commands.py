@@ -18,6 +18,7 @@ from comity.node.cli.terminal.command_list import COMMON_COMMANDS, GROUPS, sugge
 from comity.node.cli.terminal.errors import EXIT_STATUS_HELP, NEGATIVE, OK, USAGE, exit_with_error
 from comity.node.cli.terminal.options import CommonOptions, ListOptions, SigningOptions
 from comity.node.cli.terminal.output import print_json
+from comity.node.messages.commands import INSTALL_NODE_COMMAND
 from comity.node.messages.escaping import escape_invisible
 from comity.protocol.errors import ComityError, ConfigError
 
@@ -287,8 +288,9 @@ def _wrap_command[**P](command: Callable[P, None], option_help: Mapping[str, str
                 raise
             problem = f"This command requires the `node` extra (the {package} package is missing)"
             remedy = "Install it from the same source as Comity:"
-            install = "pip install '/path/to/comity[node]'"
-            exit_with_error(ConfigError(f"{problem}. {remedy}", command=install), as_json=as_json)
+            exit_with_error(
+                ConfigError(f"{problem}. {remedy}", command=INSTALL_NODE_COMMAND), as_json=as_json
+            )
         except BrokenPipeError:
             # The program reading the output has closed the pipe, as `head` does.
             sys.stderr.close()

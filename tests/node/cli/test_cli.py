@@ -160,7 +160,7 @@ def test_missing_node_extra_error_suggests_pip_install(temp_dir: Path) -> None:
 
     process = run("node", "start", "--home", home.path)
     assert process.returncode == 2
-    assert "pip install '/path/to/comity[node]'" in process.stderr
+    assert f"scripts/_uv pip install --python {sys.executable} '.[node]'" in process.stderr
     assert "Traceback" not in process.stderr
     # What needs none of them works without.
     assert run("coalition", "show", "--home", home.path, "--json").returncode == 0
