@@ -127,7 +127,7 @@ def check_packages(_: DoctorContext) -> Iterator[DoctorFinding]:
             problems.append(build_error_finding("packages", text, INSTALL_NODE_COMMAND, about=name))
     problem = check_cedar_version(_get_installed_version("cedarpy") or "none")
     if problem is not None:
-        problems.append(build_error_finding("packages", str(problem), fix_command, about="cedarpy"))
+        problems.append(build_error_finding("packages", str(problem), INSTALL_NODE_COMMAND, about="cedarpy"))
     yield from problems
     if not problems:
         yield build_ok_finding(

@@ -274,6 +274,7 @@ def test_commands_draft_sign_and_join_next_epoch(temp_dir: Path) -> None:
     result = run_comity(
         *("policy", "publish", temp_dir / "site/policy.toml", "--home", node_dirs[NORTH].path),
         *("--taxonomy", temp_dir / "site/taxonomy.toml", "--out", temp_dir / "policy.toml", "--json"),
+        "--accept-loss",
     ).json
     assert (result["epoch"], result["complete"]) == (2, False)
 

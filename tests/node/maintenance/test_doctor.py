@@ -261,7 +261,12 @@ FAULTS: list[tuple[str, Callable[[NodeDirectory], object], str, str]] = [
     ("store", lambda home: with_store(home, b"no database" * 500), "is not a database", "mv "),
     ("store", with_a_damaged_page, "comity node restore", "mv "),
     ("store", with_another_database, "is not a Comity store", "mv "),
-    ("store", lambda home: with_schema(home, "99"), "uses schema 99", "pip install --upgrade"),
+    (
+        "store",
+        lambda home: with_schema(home, "99"),
+        "uses schema 99",
+        "/path/to/comity/scripts/_uv pip install",
+    ),
 ]
 
 
