@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import partial
+from pathlib import Path
 from typing import Any, cast
 
 import dagster as dg
@@ -31,7 +32,12 @@ from comity.steps.lifecycle.stored_lists import (
     describe_hashed_copy,
     describe_labeled_copy,
 )
-from comity.steps.project_stores.stored_content import DataLocation, measure_declared_location
+from comity.steps.project_stores.stored_content import (
+    DataLocation,
+    measure_loaded_value,
+    measure_path,
+    resolve_declared_location,
+)
 from comity.steps.storage.interfaces import MeasuredVersion
 
 
@@ -97,7 +103,10 @@ class ProjectLists:
             if content := self._hash_table(node, location, media_type):
                 return describe_hashed_copy(content, media_type)
         elif location is not None:
-            return describe_hashed_copy(measure_declared_location(location, "")[0], media_type)
+            # A file isn't parsed, because one that can no longer be read as a table differs from its record too.
+            stored = resolve_declared_location(location, "")
+            content = measure_path(stored) if isinstance(stored, Path) else measure_loaded_value(stored)[0]
+            return describe_hashed_copy(content, media_type)
         config = self.context.run_config.get("resources") if self.context else None
         hash_input = partial(_hash_with_manager, asset, media_type)
         with AssetLoader(self.graph, self.instance, hash_input) as loader:

@@ -59,6 +59,8 @@ _DECORATED_ADDRESS: Final = re.compile(
 """Matches an email address as mail programs and prose surround it, such as `ann <ann@example.org>;`."""
 _NOTE: Final = re.compile(r"[^\s;#|,0-9@]*[0-9@][^\s;#|,]*[\s;#|,]+[-(\s]{0,3}[^\W0-9]")
 """Matches the start of a string that has an ID with a digit or `@`, then a separator, and then a word."""
+_ADDRESS_WITH_NOTE: Final = re.compile(r"@[\w-]+\.[\w.-]+[\s;,|/()<>]|[\s;,|][^\s;,|@]+@[\w-]+\.\w|@[^@]*@")
+"""Matches in a string that has more than an email address, such as `ann@example.org;2026-01-01`."""
 _ID_SEPARATORS: Final = re.compile(r"\s*[;,|()*]\s*")
 _ADDRESS_SEPARATORS: Final = re.compile(r"[\s;,|/()<>]+")
 _CONTROL_CHARACTER: Final = re.compile(r"[\x00-\x08\x0e-\x1b]")
@@ -212,7 +214,9 @@ def build_subject_index(subjects: SubjectSet, salt: str, key: bytes, nonce: str 
 def _has_notes(texts: Collection[str]) -> bool:
     others = (normalize_spelling(text) for text in texts if not text.isalnum())
     noted = [
-        text for text in others if _NOTE.match(text) or _PUNCTUATED_NUMBER.match(text) or text.count("@") > 1
+        text
+        for text in others
+        if _NOTE.match(text) or _PUNCTUATED_NUMBER.match(text) or _ADDRESS_WITH_NOTE.search(text)
     ]
     if not noted:
         return False

@@ -224,13 +224,13 @@ class OutdatedAsset:
 
 @dataclass(frozen=True, slots=True)
 class InheritanceChange:
-    """A table of any member whose inherited protections a draft would change."""
+    """A table of any member whose inherited protections a draft may change."""
 
     asset: str
     is_unsealed: bool
     """Whether the table would no longer be sealed. Another member's other coalitions may still seal its table."""
     replaced_classes: list[str]
-    """The data classes that the table inherits now, if the draft gives it its first policy entry."""
+    """The data classes that the table inherits now, because it has no policy entry."""
     lost_classes: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
     """The column classes that the table would lose, each with the columns that have it now."""
     is_written: bool = True

@@ -25,7 +25,7 @@ from comity.attestation.policy.satisfiability import (
     is_satisfiable_in_state,
     parse_like_pattern,
 )
-from comity.attestation.policy.vocabulary import Glob, PolicyNames, globs_overlap
+from comity.attestation.policy.vocabulary import Glob, PolicyNames, add_ancestor_classes, globs_overlap
 from comity.node.client.flag_names import is_contact_flag_name
 from comity.node.client.problems import format_truncated_list
 from comity.node.derived_state.export_entries import is_retired
@@ -496,6 +496,20 @@ class PolicyComparison:
             )
         ]
 
+    def describe_widened_permit_rules(self, policy_name: str) -> list[str]:
+        return [
+            f"The rule {rule} may permit steps or columns that {policy_name} currently refuses"
+            for rule in self.find_widened_permit_rules()
+        ]
+
+    def list_lost_data_classes(self, asset: str) -> list[str]:
+        """List the data classes, including parent classes, that an asset loses because its entry changes."""
+        old = self.before.find_entry(asset)
+        new = self.after.find_entry(asset)
+        if old is None or new is None:
+            return []
+        return sorted(add_ancestor_classes((old.data_class,)) - add_ancestor_classes((new.data_class,)))
+
     def list_protections_lost_by_rename(self, asset: str, name: str) -> list[str]:
         """List the protections that `asset` loses if it is renamed to `name`."""
         return [
@@ -555,11 +569,27 @@ class PolicyComparison:
             phrases += AssetProtections.from_rules(
                 policy.rules, entry, asset, self.classes
             ).describe_lost_protections(weaker)
+            if counterpart is not None:
+                kept = _find_reader_rules(other, counterpart)
+                for key, rule in _find_reader_rules(policy, entry).items():
+                    if key not in kept:
+                        phrases.append(f"apply rule {rule} to steps that read it")
         phrases += _describe_looser_list_limits(policy, other, asset) if renamed == asset else ()
         if _is_sealed(policy, entry) and not _is_sealed(other, counterpart):
             phrases.append(SEAL_PHRASE)
         phrases += _describe_wider_releases(policy, entry, other, counterpart)
         return list(dict.fromkeys(phrases))
+
+
+def _find_reader_rules(policy: Policy, entry: AssetRule) -> dict[str, str]:
+    """Return the `forbid` rules that test a step's inputs for one of an entry's data classes, as content and ID."""
+    names = [json.dumps({"Value": name}) for name in add_ancestor_classes((entry.data_class,))]
+    rules = dict[str, str]()
+    for parsed_rule, _ in _parse_forbid_rules(policy.rules):
+        content = json.dumps(parsed_rule.policy, sort_keys=True)
+        if '"attr": "input_classes"' in content and any(name in content for name in names):
+            rules[content] = parsed_rule.rule.id
+    return rules
 
 
 def _describe_looser_list_limits(policy: Policy, other: Policy, asset: str) -> Iterator[str]:

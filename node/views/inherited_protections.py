@@ -55,7 +55,7 @@ class _Table:
 
 
 def iter_inheritance_changes(core: CoalitionCore, draft_core: CoalitionCore) -> Iterator[InheritanceChange]:
-    """Yield each member's tables that would lose sealing or a column class, or stop inheriting data classes."""
+    """Yield each member's tables that would lose sealing or a column class, or that inherit data classes."""
     if [bundle.policy for bundle in core.policies] == [bundle.policy for bundle in draft_core.policies]:
         return
     load_tables = cache(_load_tables)
@@ -84,7 +84,7 @@ def iter_inheritance_changes(core: CoalitionCore, draft_core: CoalitionCore) -> 
             continue
         is_unsealed = will_be_sealed(core, asset, table.inputs, core) and not is_sealed(asset, draft_core)
         replaced = set[str]()
-        if new_entries and not old_entries:
+        if not old_entries:
             states = (version.header.governance for holder, version in table.inputs if holder is core)
             replaced.update(name for state in states if state is not None for name in state.data_classes)
         lost = _find_lost_classes(draft_core, asset, labels_before[asset], labels_after[asset])

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import fields
-from typing import Any, Literal, TypeAlias
+from typing import Any, Final, Literal, TypeAlias
 
 import numpy as np
 
@@ -22,6 +22,8 @@ from comity.steps.tables.formats import UnwritableError
 
 MismatchResponse: TypeAlias = Literal["fail", "fail_without_count", "remove_rows"]
 """What a list filter does about such IDs. An AI agent must not learn anything about who is on the list."""
+_STRAY_SHARE_MAX: Final = 0.1
+"""The fraction of a column's IDs, such as `GUEST` among numbers, that may differ from the column's format."""
 
 
 class _AgentResultOutput(PermittedOutput):
@@ -63,14 +65,20 @@ def flag_listed_with_other_zeros(
     return found
 
 
+def _measure_share_of_numbers(ids: Any) -> float:
+    """Return the fraction of the non-empty strings in `ids` that are plain numbers."""
+    present = ids.filter(pc.not_equal(ids, ""))
+    return float(pc.mean(pc.ascii_is_decimal(present)).as_py() or 0)
+
+
 def flag_listed_without_prefix(ids: Any, is_listed: Callable[[list[bytes]], Any]) -> Any:
     """Return a NumPy mask of the strings in `ids`, such as `M-1004` or `1004-A`, whose bare number is listed.
 
-    If some of the IDs are plain numbers, a prefix or suffix is taken to mark a different kind of ID, and nothing
-    is flagged.
+    If more than a few of the IDs are plain numbers, a prefix or suffix is taken to mark a different kind of ID, and
+    nothing is flagged.
     """
     found = np.zeros(len(ids), bool)
-    if pc.any(pc.ascii_is_decimal(ids)).as_py():
+    if _measure_share_of_numbers(ids) > _STRAY_SHARE_MAX:
         return found
     has_affix = pc.match_substring_regex(ids, "^([^0-9]+[0-9]+|[0-9]+[-_ /][^0-9]+)$")
     # A minus sign isn't a prefix. Warehouses often use the ID -1 for an unknown person.
@@ -84,8 +92,7 @@ def flag_listed_without_prefix(ids: Any, is_listed: Callable[[list[bytes]], Any]
 
 def require_more_than_numbers(ids: Any, obligation: ColumnObligation) -> None:
     """Refuse a column of plain numbers. Call this for a list that has entries, but no such number."""
-    present = ids.filter(pc.not_equal(ids, ""))
-    if pc.all(pc.ascii_is_decimal(present)).as_py():
+    if _measure_share_of_numbers(ids) >= 1 - _STRAY_SHARE_MAX:
         raise build_invalid_column_error(
             obligation,
             f"its IDs are plain numbers, but none of those in the list {obligation.value} is, so nobody would be"

@@ -19,7 +19,7 @@ from typing import Final, TypeAlias
 
 from comity.libraries.phrases import format_count
 from comity.protocol.decision_inputs.column_classes import filter_listed_columns
-from comity.steps.tables.csv_lists import IdColumns
+from comity.steps.tables.csv_lists import IdColumns, build_second_header_error
 from comity.steps.tables.formats import CsvSettings, FileFormatError
 
 HEADER_CANDIDATE_ROWS: Final = 20
@@ -225,6 +225,9 @@ def _require_no_expected_name_below(rows: NumberedRows, expected: ExpectedColumn
             if _list_cells(cells, position).count(row[position].strip()) == 1 and _can_be_header(
                 rows[index:]
             ):
+                # Choosing either header would lose the IDs below the other one.
+                if expected.is_list and named and index > 1:
+                    raise build_second_header_error(other_line)
                 raise FileFormatError(
                     f"The header of the CSV file could be on line {line} or line {other_line}.",
                     f"Set `header = {line}` or `header = {other_line}`.",

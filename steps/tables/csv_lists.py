@@ -1,4 +1,4 @@
-"""Keeps a filter list's CSV file from silently losing IDs, to a title or to a stray quote.
+"""Keeps a filter list's CSV file from silently losing IDs, to a title, a second header, or a stray quote.
 
 A quote at the start of a note extends its cell to the next quote. The file is still valid CSV, but the rows in between
 have become lines of the note, so their people would not be excluded.
@@ -14,9 +14,10 @@ from comity.steps.tables.csv_cells import MISSING_MARKERS
 from comity.steps.tables.formats import FileFormatError
 
 LINE_BREAK: Final = re.compile(r"\r\n|\r|\n")
+_NO_DIGIT_OR_ADDRESS: Final = re.compile(r"^[^\d@]*$")
 _PROSE_TRAITS: Final = (
     re.compile(r"\s"),
-    re.compile(r"^[^\d@]*$"),
+    _NO_DIGIT_OR_ADDRESS,
     re.compile(r"^\d{1,4}([-./]\d{1,4}){2}$"),
 )
 """What sets a note apart from most IDs: it has a space, has neither a digit nor an at sign, or is a date."""
@@ -45,6 +46,23 @@ class IdColumns:
             if cell and position in self._absent_traits:
                 matches.append(not any(trait.search(cell) for trait in self._absent_traits[position]))
         return matches
+
+
+def require_one_header(rows: Iterable[tuple[int, list[str]]], names: Sequence[str], id_position: int) -> None:
+    """Refuse a list that continues with a header whose ID column is elsewhere, as when two files were joined."""
+    id_name = names[id_position].strip().casefold()
+    for line, row in rows:
+        if _NO_DIGIT_OR_ADDRESS.search(row[id_position]):
+            others = (*row[:id_position], *row[id_position + 1 :])
+            if any(cell.strip().casefold() == id_name for cell in others):
+                raise build_second_header_error(line)
+
+
+def build_second_header_error(line: int) -> FileFormatError:
+    return FileFormatError(
+        f"Line {line} of the CSV file is a second header, which has the list's IDs in another column.",
+        "Put all of the IDs in the same column, below one header.",
+    )
 
 
 def require_no_merged_rows(

@@ -86,6 +86,8 @@ def normalize_csv(
     table = detect_csv_layout(partial(io.BytesIO, data), settings, expected, keeps_empty_rows=not is_offer)
     if expected.is_list and b'"' in data:
         table.require_no_merged_rows(expected)
+    if expected.is_list:
+        table.require_one_header(expected)
     normalized = data if table.is_canonical else _serialize_canonical_csv(table)
     changed: list[str] = []
     if table.may_have_local_numbers(settings.decimal):
@@ -294,6 +296,12 @@ class CsvLayout:
         for line, row in self.iter_data_rows(above, first):
             cells = next(cells for start, cells in verbatim_rows if start == line)
             yield line, row, [cells[position] for position in self.used_columns]
+
+    def require_one_header(self, expected: ExpectedColumns) -> None:
+        """Refuse a filter list in which a second header moves the IDs to another column."""
+        names = [self.names[position] for position in self.used_columns]
+        for position in expected.find_positions(names):
+            csv_lists.require_one_header(self.iter_data_rows(), names, position)
 
     def require_no_merged_rows(self, expected: ExpectedColumns) -> None:
         """Refuse a filter list in which a stray quote has merged several rows into one cell."""

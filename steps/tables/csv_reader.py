@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import io
 from collections.abc import Iterable, Iterator
-from itertools import chain, count, islice
+from itertools import chain, count, islice, product
 from typing import Any, BinaryIO, Final
 
 from comity.steps.tables import csv_cells, csv_lists
@@ -94,13 +94,19 @@ def _check_source(tables: Iterable[Table]) -> Iterator[Table]:
 
 
 def _check_list(tables: Iterator[Table], layout: CsvLayout, expected: ExpectedColumns) -> Iterator[Table]:
-    """Yield a list's tables. The slow search for merged rows runs only if a cell may have a line break."""
+    """Yield a list's tables. Each slow search, for merged rows or a second header, runs only if a cell hints at one."""
     needs_search = layout.has_units_row or any(map(csv_lists.LINE_BREAK.search, layout.names))
+    id_names = [layout.names[position].strip() for position in expected.find_positions(layout.names)]
+    has_id_name = False
     for table in tables:
         needs_search = needs_search or any(map(_has_line_break, table.columns))
+        for column, name in product(table.columns, id_names):
+            has_id_name = has_id_name or pc.any(pc.match_substring(column, name, ignore_case=True)).as_py()
         yield table
     if needs_search:
         layout.require_no_merged_rows(expected)
+    if has_id_name:
+        layout.require_one_header(expected)
 
 
 def _has_line_break(column: Any) -> bool:

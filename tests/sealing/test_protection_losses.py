@@ -12,6 +12,7 @@ from script_clinic import run_copy_step
 from sealed_study import EACH_VERSION, RELEASED, UNSEALED_POLICY, create_sealed_study, find_unencrypted_files
 from study_coalitions import (
     INSTITUTE,
+    NORTH,
     back_up_node,
     build_policy_toml,
     run_study_harness,
@@ -190,3 +191,65 @@ def test_writer_is_warned_only_by_the_change_that_unseals_its_table(harness):
     harness.change_policy("study", [study.institute, study.north], shared, PERSONAL_RULE)
     study.copy(RELEASED, "work/cohort")
     assert find_unencrypted_files(study.institute.home / "data")
+
+
+READER_RULE = """
+@id("readers") @mode("refuse") @reason("not_certified")
+forbid(principal, action == Action::"materialize", resource is Asset)
+when { context.input_classes.contains("health") && context.external_effect };
+"""
+
+
+def test_changes_that_stop_a_rule_on_inputs_must_be_accepted(harness):
+    entries = {"*/released": "health", "*/labs": "health"}
+    study = create_sealed_study(harness, build_policy_toml(entries), READER_RULE)
+    harness.create_coalition("home", [study.institute], build_policy_toml(OWN))
+    study.release()
+    run_copy_step(RELEASED, "mine", **study.build_step_options(study.institute))
+
+    def publish(changed, rules=READER_RULE):
+        policy = harness.write_policy_files("study", build_policy_toml(changed), rules) / "policy.toml"
+        command = ("policy", "publish", "--coalition", "study", "--policy", policy, "--yes")
+        return " ".join(study.institute.run_for_output(*command, status=2).split())
+
+    # The source gets another class, its copy gets an entry, or the rule is deleted.
+    assert re.search(
+        r"released will lose [^.]*apply rule readers", publish(entries | {"*/released": "internal"})
+    )
+    assert "mine" in list_losing_tables(
+        publish(entries | {f"{INSTITUTE}/**": "internal"}), "apply rule readers"
+    )
+    assert "mine" in list_losing_tables(publish(entries, ""), "apply rule readers")
+
+
+@pytest.mark.parametrize(
+    "widened",
+    [
+        'name = "certified"',
+        f'name = "certified"\nissuers = ["{NORTH}"]\n[[classes]]\nname = "own"\nwithin = "certified"',
+    ],
+    ids=["issuers-removed", "subclass-added"],
+)
+def test_letting_a_partner_grant_a_reserved_class_must_be_accepted(harness, tmp_path, widened):
+    study = create_sealed_study(harness, UNSEALED_POLICY)
+    policy = harness.write_policy_files("study", UNSEALED_POLICY) / "policy.toml"
+    taxonomy = tmp_path / "taxonomy.toml"
+    draft = tmp_path / "next.toml"
+    publish = ("policy", "publish", policy, "--taxonomy", taxonomy, "--out", draft, "--force")
+
+    def write_taxonomy(text):
+        classes = f'[[classes]]\nname = "data-steward"\n[[classes]]\n{text}\n'
+        taxonomy.write_text(classes.replace("]]\n", "]]\nweight = 600000\n"))
+
+    write_taxonomy(f'name = "certified"\nissuers = ["{NORTH}"]')
+    study.institute.comity(*publish)
+    study.north.comity("coalition", "sign", draft, "--yes")
+    for member in (study.north, study.institute):
+        member.comity("coalition", "join", draft)
+
+    write_taxonomy(widened)
+    study.institute.run_for_output(*publish, "--yes", status=2)
+    study.institute.comity(*publish, "--accept-loss")
+    refusal = study.north.run_for_output("coalition", "sign", draft, "--yes", status=2)
+    assert INSTITUTE in refusal
+    assert "--accept-loss" in refusal

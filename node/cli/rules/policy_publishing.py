@@ -21,6 +21,7 @@ from comity.node.cli.membership.coalition_proposals import DEFAULT_PROPOSAL_DAYS
 from comity.node.cli.membership.draft_consequences import describe_newly_shared_assets
 from comity.node.cli.membership.protection_losses import (
     describe_loss,
+    describe_protection_losses,
     fetch_inheritance_changes,
     list_table_losses,
 )
@@ -139,7 +140,9 @@ def publish_project_policy(
                 if change.lost:
                     (losses if is_weakened else concerns).append(describe_loss(change.asset, change.lost))
             if source.name in before:
-                losses += _describe_widened_rules(before[source.name], source)
+                losses += PolicyComparison(before[source.name], source.policy).describe_widened_permit_rules(
+                    source.name
+                )
                 losses += (
                     message for _, message in find_bypassed_filters(before[source.name], source.policy)
                 )
@@ -163,6 +166,7 @@ def publish_project_policy(
         value |= {"epoch": epoch - 1, "warnings": value["warnings"] + typos}
         _confirm_active_rules(at, signing, value)
         return
+    losses += _list_other_signers_losses(signing, draft, [*losses, *concerns])
     concerns += describe_newly_shared_assets(signing, draft)
     taxonomy = get_epoch_taxonomy(current, current.epochs[-1])
     value["warnings"] += [
@@ -189,8 +193,22 @@ def publish_project_policy(
     value |= _activate_or_propose(
         signing, draft, sign_draft(draft, identity, read_card(signing.home.card), now())
     )
-    has_partners = len(current.current_members) > 1
-    print_output(value, at.as_json, lambda out: _print_publish_result(out, value, has_partners=has_partners))
+    print_output(
+        value,
+        at.as_json,
+        partial(_print_publish_result, value=value, has_partners=len(current.current_members) > 1),
+    )
+
+
+def _list_other_signers_losses(
+    signing: SigningContext, draft: CoalitionFile, reported: Sequence[str]
+) -> list[str]:
+    """Return the further losses that partners will be shown. Its author signs the draft too, by publishing."""
+    if len(draft.current_members) == 1:
+        return []
+    return [
+        line for line in describe_protection_losses(signing, draft) if line.removesuffix(".") not in reported
+    ]
 
 
 def _add_derived_tables(
@@ -393,13 +411,6 @@ def _iter_protection_changes(
                 ProtectionChange(name, gained, lost),
                 bool(lost) and any(map(comparison.is_weakened, example_assets)),
             )
-
-
-def _describe_widened_rules(before: Policy, source: PolicySource) -> list[str]:
-    return [
-        f"The rule {rule} may permit steps or columns that {source.name} currently refuses"
-        for rule in PolicyComparison(before, source.policy).find_widened_permit_rules()
-    ]
 
 
 def _join_sentences(concerns: Sequence[str]) -> str:

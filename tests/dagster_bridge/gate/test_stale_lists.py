@@ -189,6 +189,13 @@ def test_upload_is_refused_after_a_list_is_delivered_without_an_adoption(project
     assert project.run("upload").success
 
 
+def test_export_is_refused_if_the_delivered_list_can_no_longer_be_parsed(project):
+    path = project.add_external("optouts", build_table(1), metadata=SUBJECT)
+    project.adopt("optouts")
+    path.write_bytes(path.read_bytes() + "2,März\n".encode("cp1252"))
+    assert DIFFERS in get_refusal(project.run("export"))
+
+
 def test_old_copy_in_comitys_store_is_ignored_unless_it_was_edited(project):
     write_list(project, 1, store="files")
     write_list(project, 1, 2, store="duckdb")

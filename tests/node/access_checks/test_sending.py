@@ -866,6 +866,9 @@ def test_rename_and_join_are_refused_in_other_settings(shop, setting):
         "1.002",
         "2id",
         "a@example.org/b@example.org",
+        "a@example.org;2026-01-01",
+        "a@example.org (12/5)",
+        "Ann a@example.org",
     ],
 )
 def test_list_with_a_note_after_an_id_stops_its_exports(shop, entry):

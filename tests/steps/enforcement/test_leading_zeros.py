@@ -170,3 +170,16 @@ def test_minus_sign_is_not_a_prefix():
 def test_prefix_that_marks_another_kind_of_id_is_accepted():
     assert list_kept_ids(["17", "18", "G-17"], build_permit(["17"])) == ["18", "G-17"]
     assert list_kept_ids(["G-17", "G-18"], build_permit(["g-17", "17"])) == ["G-18"]
+
+
+@pytest.mark.parametrize(
+    ("ids", "listed"),
+    [
+        ([*map(str, range(1000, 1020)), "GUEST"], "C1004"),
+        ([*(f"C{number}" for number in range(1000, 1020)), "7"], "1004"),
+    ],
+)
+def test_one_stray_id_does_not_hide_a_different_format(ids, listed):
+    with pytest.raises(UnwritableError) as caught:
+        list_kept_ids(ids, build_permit([listed]))
+    assert caught.value.cause.code == "obligation_column_invalid"

@@ -56,3 +56,14 @@ def test_list_with_a_garbled_last_id_stops_the_export(shop, encoding, appended):
     )
     shop.export(*LIST)
     assert read_sent_rows()["id"] == ["C012"]
+
+
+@pytest.mark.parametrize(("rows", "options"), [(2, ()), (2, ("--list-header", "1")), (500, ())])
+def test_joined_lists_with_swapped_columns_stop_the_export(shop, rows, options):
+    shop.start(FILTERED)
+    Path("opt_outs.csv").write_text("person,zip\n" + "1021,55101\n" * rows + "zip,person\n55102,8\n")
+    error = shop.export(*LIST, *options, status=1)["error"]
+
+    assert f"Line {rows + 2} " in error["message"]
+    assert "--list-header" not in str(error)
+    assert not Path("vendor.csv").exists()
