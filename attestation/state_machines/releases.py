@@ -558,7 +558,8 @@ def _iter_owner_sources(record_set: RecordSet, version: VersionRecord, owner: st
     visited = set[bytes]()
     while pending:
         current = pending.pop()
-        body, state = current.body, current.header.governance
+        body = current.body
+        state = current.header.governance
         if current.member == owner:
             yield current
         elif state is not None and owner in state.owners:

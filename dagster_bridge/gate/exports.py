@@ -118,7 +118,7 @@ def check_dbt_hooks(
     if context.assets_def is None:
         return []
     manifests = (get_dbt_manifest(spec.metadata) for spec in context.assets_def.specs)
-    manifest = next(filter(None, manifests), None)
+    manifest = next((manifest for manifest in manifests if manifest), None)
     if manifest is None or not find_writing_hooks(manifest):
         return []
     names = {table.id: table.asset for table in read_asset_declarations(context.assets_def)}

@@ -6,7 +6,7 @@ import enum
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Literal, NamedTuple, TypeAlias
+from typing import Generic, Literal, NamedTuple, TypeAlias, TypeVar
 
 from comity.attestation.authority.findings import Finding
 from comity.attestation.state_machines.releases import ReleaseNeeds
@@ -29,6 +29,8 @@ AccessKind: TypeAlias = Literal[
     "read", "check", "copy", "own_key", "partner_key", "fetch", "values",
     "look", "extract", "delivery", "voucher", "rollback", "start", "finish",
 ]  # fmt: skip
+# Covariance is explicit, because type checkers infer that a dataclass with `__replace__` is invariant.
+U_co = TypeVar("U_co", bound=AccessKind, covariant=True)
 
 
 class CoalitionPermit(NamedTuple):
@@ -93,7 +95,7 @@ class MissingReleases(NamedTuple):
 
 
 @dataclass(frozen=True)
-class AccessRequest[U: AccessKind]:
+class AccessRequest(Generic[U_co]):  # noqa: UP046
     """A request to use asset versions in a specific way, such as reading or copying them, under the given permits.
 
     The request caches derived values that several access conditions read.
@@ -105,7 +107,7 @@ class AccessRequest[U: AccessKind]:
         requires_full_check: whether a shared file must have passed the checks of `check_shares = "required"`.
     """
 
-    use: U
+    use: U_co
     core: CoalitionCore
     versions: Sequence[CoalitionVersion] = ()
     permits: Sequence[CoalitionPermit] = ()

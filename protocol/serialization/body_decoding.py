@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import overload
+from typing import Generic, TypeVar, overload
 
 from comity.protocol.errors import DecodeError
 from comity.protocol.serialization.encoding import CanonicalStruct, decode
 from comity.protocol.serialization.envelope import Header, SignedRecord
 from comity.protocol.serialization.kinds import KIND_BY_BODY_TYPE
 
+# Covariance is explicit, because type checkers infer that a dataclass with `__replace__` is invariant.
+B_co = TypeVar("B_co", bound=CanonicalStruct, covariant=True)
+
 
 @dataclass(frozen=True, slots=True)
-class DecodedRecord[B: CanonicalStruct]:
+class DecodedRecord(Generic[B_co]):  # noqa: UP046
     """A signed record together with its decoded body.
 
     This is sufficient for displaying or pruning a record from the node's own store, because the record was verified
@@ -20,7 +23,7 @@ class DecodedRecord[B: CanonicalStruct]:
     """
 
     record: SignedRecord
-    body: B
+    body: B_co
 
     @property
     def id(self) -> bytes:

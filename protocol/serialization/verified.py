@@ -12,14 +12,14 @@ from typing import Literal, TypeAlias, TypeGuard
 from comity.protocol.bodies.execution import Permit, Refusal
 from comity.protocol.errors import LocalProtocolError
 from comity.protocol.limits import INT_MAX
-from comity.protocol.serialization.body_decoding import DecodedRecord
+from comity.protocol.serialization.body_decoding import B_co, DecodedRecord
 from comity.protocol.serialization.encoding import CanonicalStruct
 
 Role: TypeAlias = Literal["members", "organization", "ballot", "node", "subject"]
 
 
 @dataclass(frozen=True, slots=True)
-class VerifiedRecord[B: CanonicalStruct](DecodedRecord[B]):
+class VerifiedRecord(DecodedRecord[B_co]):
     """A record whose signature has been verified against a key that the authoring member is responsible for.
 
     The signing key may be the member's organization key. Otherwise, it is authorized by a chain of records that leads

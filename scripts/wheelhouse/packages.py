@@ -28,6 +28,8 @@ from comity import __version__
 
 ROOT: Final = "comity"
 EXTRAS: Final = ("node", "dagster", "duckdb")
+LEFT_OUT: Final = ("coincurve", "miniupnpc")
+"""The dependencies of libp2p that the overrides in pyproject.toml keep from being installed."""
 HERE: Final = Path(__file__).parent
 OSV: Final = "https://api.osv.dev/v1/query"
 KNOWN_VULNERABLE_PACKAGE: Final = "django==2.0"
@@ -54,6 +56,8 @@ def brought(installed: Iterable[Distribution], extras: Iterable[str] = EXTRAS) -
         for requirement in map(Requirement, by_name[name].requires or ()):
             if requirement.marker is None or requirement.marker.evaluate({"extra": extra}):
                 dependency = canonicalize_name(requirement.name)
+                if dependency in LEFT_OUT:
+                    continue
                 dependencies[name].add(dependency)
                 pending += [(dependency, requested_extra) for requested_extra in ("", *requirement.extras)]
     return dependencies

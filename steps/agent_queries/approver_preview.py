@@ -13,7 +13,7 @@ import io
 import secrets
 import time
 from collections.abc import Iterator, Sequence
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import numpy as np
 
@@ -162,10 +162,9 @@ class _PreviewBuilder:
         if person:
             persons = self._hash_rows(self._table, [person], as_person_ids=True)
             unique_indexes = np.unique(hashes + persons, return_index=True)[1]
+            person_groups = cast("Any", group[unique_indexes[persons[unique_indexes] != 0]])
             sizes = {
-                "persons": np.bincount(
-                    group[unique_indexes[persons[unique_indexes] != 0]], minlength=len(rows)
-                ),
+                "persons": np.bincount(person_groups, minlength=len(rows)),
                 **sizes,
             }
         smallest = np.lexsort([first, *reversed(sizes.values())])[: ROWS_SHOWN // 2].tolist()

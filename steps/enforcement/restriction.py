@@ -538,7 +538,7 @@ def _suppress_small_groups(
                 counts = np.bincount(codes[countable], weights=rows[countable], minlength=len(values) or 1)
             small = keep_mask & ((codes < 0) | (counts[np.maximum(codes, 0)] < obligation.minimum))
             withheld[obligation.group_columns] |= small
-            keep_mask &= ~small
+            keep_mask[small] = False
         if int(keep_mask.sum()) == before:
             break
     else:

@@ -13,7 +13,7 @@ import json
 from collections.abc import Callable, Collection, Sequence
 from decimal import Decimal
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import numpy as np
 
@@ -201,7 +201,7 @@ def _convert_to_local_time(column: Any) -> Any:
 
 def _is_exact_as_doubles(decimals: Any, doubles: Any) -> bool:
     """Check whether each decimal has the same digits as the shortest representation of its double."""
-    largest = np.nanmax(np.abs(doubles.to_numpy()))
+    largest = cast("float", np.nanmax(np.abs(doubles.to_numpy())))
     if largest < 10.0 ** (_DOUBLE_DIGITS - decimals.type.scale):
         return True
     pairs = zip(decimals.drop_null().to_pylist(), doubles.drop_null().to_pylist(), strict=True)

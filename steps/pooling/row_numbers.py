@@ -9,7 +9,7 @@ from __future__ import annotations
 import hmac
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import numpy as np
 
@@ -92,10 +92,8 @@ class RowLedger:
                     _compute_unique_row_keys(new, names, rows)
                 )
                 numbers[rows[matches >= 0]] = unmatched_old_rows[matches[matches >= 0]]
-                rows, unmatched_old_rows = (
-                    rows[matches < 0],
-                    np.delete(unmatched_old_rows, matches[matches >= 0]),
-                )
+                rows = cast("Any", rows[matches < 0])
+                unmatched_old_rows = np.delete(unmatched_old_rows, matches[matches >= 0])
 
         match_on_columns(list(new))
         for _ in range(_ROUNDS):

@@ -5,7 +5,7 @@ NumPy compares every byte with a character fifty times as fast as a regular expr
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import numpy as np
 
@@ -66,7 +66,7 @@ class TextBytes:
             return self._extract_words([], with_groups=True)
         first = _is_in_range(self.chars, "1", "9") | (self.chars == ord("("))
         plus = np.flatnonzero(self.chars == ord("+"))
-        spaced = plus[(self.chars[plus + 1] == _SPACE) & first[plus + 2]]
+        spaced = cast("Any", plus[(self.chars[plus + 1] == _SPACE) & first[plus + 2]])
         positions = np.sort(np.concatenate([plus[first[plus + 1]], spaced]))
         # Include the preceding word, which shows whether a free-standing plus sign is part of a sum.
         return self._extract_words(

@@ -181,11 +181,11 @@ def test_four_organizations_can_operate_coalition_with_one_open_port():
 
         (north.folder / "study.toml").write_text(POLICY)
         (north.folder / "study.cedar").write_text(RULES)
-        north.type("policy publish study.toml --coalition study --out next.toml")
+        north.type("policy publish study.toml --coalition study --out next.toml --accept-loss")
         north.type("coalition propose next.toml")
         for site in (institute, south, registry):
             draft = site.open_proposal()
-            site.type(f"coalition sign {draft}")
+            site.type(f"coalition sign {draft} --accept-loss")
         for site in sites:
             site.wait_until("coalition show --coalition study", lambda coalition: coalition["epoch"] == 3)
         assert run_step(north) == ["days", "3"]

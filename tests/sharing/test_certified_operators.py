@@ -65,9 +65,11 @@ def test_open_subclass_stops_certification_until_the_printed_fix_reserves_it(stu
     def append_to_taxonomy(text):
         taxonomy.write_text(taxonomy.read_text() + text)
         draft = site / f"next-{len(text)}.toml"
-        study.bank.comity("policy", "publish", site / "study.toml", "--taxonomy", taxonomy, "--out", draft)
+        study.bank.comity(
+            "policy", "publish", site / "study.toml", "--taxonomy", taxonomy, "--out", draft, "--accept-loss"
+        )
         for member in (study.lab, study.auditor):
-            member.comity("coalition", "sign", draft, "--yes")
+            member.comity("coalition", "sign", draft, "--accept-loss")
         for member in (study.bank, study.lab, study.auditor):
             member.comity("coalition", "join", draft)
 

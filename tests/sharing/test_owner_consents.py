@@ -118,7 +118,8 @@ def test_consent_covers_only_the_stricter_classes_that_the_owner_accepted(study_
     }
     south = study_harness.member(SOUTH)
     study = create_shared_study(study_harness, build_policy_toml(entries, more=RELEASES), "", south)
-    north, institute = study.north, study.institute
+    north = study.north
+    institute = study.institute
     institute.comity("share", "out/g", "--to", SOUTH)
     approve = ("release", "approve", DERIVED, "--to", SOUTH)
 

@@ -300,7 +300,7 @@ def _print_distant_versions(out: Console, distant_versions: list[LineageVersion]
         by_asset.setdefault(version["asset"], []).append(version["made_at"])
     for asset, times in sorted(by_asset.items()):
         out.print(f"  {asset}: {len(times)}, written {format_time(min(times))} to {format_time(max(times))}")
-    problem_versions = [row for row in distant_versions if row["against"] or row["marks"]]
+    problem_versions = [row for row in distant_versions if row["against"] or row.get("marks")]
     for version in problem_versions[:PROBLEM_VERSIONS_MAX]:
         out.print(f"  {version['asset']}  {shorten_id(version['actuation'])}")
         _print_version_problems(out, version, "    ")

@@ -887,7 +887,7 @@ def test_list_in_which_most_ids_have_a_note_stops_its_exports(shop, listed):
 def test_cell_with_a_listed_id_among_other_text_is_removed(shop):
     shop.start(listed=["7", "ann@example.org"], feed=f"internal\n{OPT_OUTS}")
     removed = ["7 (old)", "8;7", "7*", "bo@example.org; ann@example.org", "Ann@example.org (home)"]
-    kept = ["8", "17 (old)", "8;9", "2024/7", "flat 7", "joann@example.org (home)"]
+    kept = ["8", "9", "17 (old)", "8;9", "2024/7", "flat 7", "joann@example.org (home)"]
     with open_step(shop.node, outputs=["feed"]) as step:
         step.write("feed", pd.DataFrame({"id": removed + kept}))
     assert list(pd.read_parquet(shop.folder / "feed.parquet")["id"]) == kept

@@ -597,8 +597,8 @@ def test_invitee_restores_group_by_key_by_following_messages(
     assert not file.parent.exists()
     assert publish_command in invitee.type_command(review_command)
     file.write_text(file.read_text() + entry)
-    assert "add --yes" in invitee.type_command(publish_command, status=2)
-    owner.run_suggested_signing(invitee.type_command(f"{publish_command} --yes"), invitee)
+    assert f"{publish_command} --accept-loss" in invitee.type_command(publish_command, status=2)
+    owner.run_suggested_signing(invitee.type_command(f"{publish_command} --accept-loss"), invitee)
     owner.export("partner_export")
     assert aggregate() == ["email", "days"]
     assert "withholds" not in caplog.text

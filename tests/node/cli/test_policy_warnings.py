@@ -87,7 +87,9 @@ def test_misspelled_member_is_reported_by_every_relevant_command(
     assert MISSPELT in run_comity("policy", "lint", policy, *south).output
     assert MISSPELT in run_comity("node", "doctor", "--home", node_dirs[SOUTH].path, status=None).output
     write_policy(temp_dir, "clinic-nord.example/**", "*/new")
-    published = run_comity("policy", "publish", policy, *south, "--out", temp_dir / "next.toml").output
+    published = run_comity(
+        "policy", "publish", policy, *south, "--accept-loss", "--out", temp_dir / "next.toml"
+    ).output
     assert f"{policy}:3:1: warning: assets[0].pattern: {MISSPELT}" in published
 
 
@@ -165,7 +167,17 @@ def test_no_warning_for_incoming_members_or_future_assets(
     run_comity("coalition", "join", temp_dir / "co.toml", "--home", node_dirs[NORTH].path)
     # The rules for a newcomer come first; its card says that it is meant.
     write_policy(temp_dir, f"{UNI}/**", "*/**")
-    arguments = ("policy", "publish", policy, "--home", node_dirs[NORTH].path, "--json", "--force", "--out")
+    arguments = (
+        "policy",
+        "publish",
+        policy,
+        "--home",
+        node_dirs[NORTH].path,
+        "--json",
+        "--accept-loss",
+        "--force",
+        "--out",
+    )
     (warning,) = run_comity(*arguments, temp_dir / "next.toml").json["warnings"]
     assert f"{UNI}/** does not match the assets of any member" in warning["message"]
     later_warnings = run_comity(*arguments, temp_dir / "next.toml", "--card", node_dirs[UNI].card).json[

@@ -153,6 +153,7 @@ def test_signature_can_be_undone_until_it_is_sent(study_harness: StudyHarness) -
         study_harness.write_policy_files("x", HOME_POLICY) / "policy.toml",
         "--out",
         first,
+        "--accept-loss",
     )
     north.comity("coalition", "sign", read_coalition_file(first).draft.id.hex()[:16], "--undo", "--yes")
     assert not first.exists()
@@ -163,15 +164,18 @@ def test_signature_can_be_undone_until_it_is_sent(study_harness: StudyHarness) -
             study_harness.write_policy_files("x", HOME_POLICY) / "policy.toml",
             "--out",
             file,
+            "--accept-loss",
         )
-    south.comity("coalition", "sign", first)
+    south.comity("coalition", "sign", first, "--accept-loss")
     arguments = shlex.split(
-        south.run_for_output("coalition", "sign", second, status=2).rpartition("withdraw it with: comity ")[2]
+        south.run_for_output("coalition", "sign", second, "--accept-loss", status=2).rpartition(
+            "withdraw it with: comity "
+        )[2]
     )
     assert "only if no signed copy" in run_comity(*arguments, status=2).errors
     run_comity(*arguments, "--yes")
     assert not first.exists()
-    south.comity("coalition", "sign", second)
+    south.comity("coalition", "sign", second, "--accept-loss")
     south.comity("coalition", "propose", second)
     assert "Can't withdraw your signature" in south.run_for_output(
         "coalition", "sign", second, "--undo", "--yes", status=2

@@ -53,7 +53,16 @@ def test_list_commands_cover_all_coalitions_by_default(study_harness: StudyHarne
 
     # A draft names the internal assets that partners would decide on.
     site = study_harness.write_policy_files("wrong", HOME_POLICY)
-    arguments = ("policy", "publish", site / "policy.toml", "--out", site / "next", "--coalition", "study")
+    arguments = (
+        "policy",
+        "publish",
+        site / "policy.toml",
+        "--out",
+        site / "next",
+        "--coalition",
+        "study",
+        "--accept-loss",
+    )
     assert any(
         warning.endswith(f"sizes: {NORTH}/secret_patients.")
         for warning in north.comity(*arguments)["warnings"]
