@@ -107,7 +107,7 @@ class AccessRequest(Generic[U_co]):  # noqa: UP046
         requires_full_check: whether a shared file must have passed the checks of `check_shares = "required"`.
     """
 
-    use: U_co
+    use: U_co  # type: ignore[misc]  # a parameter of the generated `__replace__`
     core: CoalitionCore
     versions: Sequence[CoalitionVersion] = ()
     permits: Sequence[CoalitionPermit] = ()

@@ -23,7 +23,7 @@ class DecodedRecord(Generic[B_co]):  # noqa: UP046
     """
 
     record: SignedRecord
-    body: B_co
+    body: B_co  # type: ignore[misc]  # a parameter of the generated `__replace__`
 
     @property
     def id(self) -> bytes:

@@ -3,6 +3,8 @@
 Only `comity.attestation.authority.verification` creates instances. A test checks that no other module does.
 """
 
+# mypy reports the covariant parameter of the generated `__replace__` without a line number.
+# mypy: disable-error-code="misc"
 from __future__ import annotations
 
 from collections.abc import Iterable

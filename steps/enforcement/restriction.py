@@ -535,8 +535,10 @@ def _suppress_small_groups(
                 ).to_numpy()
                 counts = np.bincount(pairs // (len(keep_mask) or 1), minlength=len(values) or 1)
             else:
-                counts = np.bincount(codes[countable], weights=rows[countable], minlength=len(values) or 1)
-            small = keep_mask & ((codes < 0) | (counts[np.maximum(codes, 0)] < obligation.minimum))
+                weights = rows[countable]
+                counts = cast("Any", np.bincount(codes[countable], weights, minlength=len(values) or 1))
+            sizes = cast("Any", counts[np.maximum(codes, 0)])
+            small = keep_mask & ((codes < 0) | (sizes < obligation.minimum))
             withheld[obligation.group_columns] |= small
             keep_mask[small] = False
         if int(keep_mask.sum()) == before:

@@ -67,7 +67,8 @@ class TextBytes:
         first = _is_in_range(self.chars, "1", "9") | (self.chars == ord("("))
         plus = np.flatnonzero(self.chars == ord("+"))
         spaced = cast("Any", plus[(self.chars[plus + 1] == _SPACE) & first[plus + 2]])
-        positions = np.sort(np.concatenate([plus[first[plus + 1]], spaced]))
+        attached = cast("Any", plus[first[plus + 1]])
+        positions = np.sort(np.concatenate([attached, spaced]))
         # Include the preceding word, which shows whether a free-standing plus sign is part of a sum.
         return self._extract_words(
             positions, with_groups=True, joined=np.concatenate([spaced - 1, spaced + 1])
