@@ -15,8 +15,8 @@ from comity.steps.tables.formats import FileFormatError
 _BLOCK_BYTES: Final = 65_536
 """The number of bytes to decode at a time. Larger blocks are slower, because they don't fit in the CPU's cache."""
 _ENCODING_ADVICE: Final = (
-    'Set `encoding` to the file\'s encoding, such as `encoding = "cp1252"` for Western European Windows, or'
-    ' `encoding = "utf-16-le"` for UTF-16 without a byte order mark.'
+    'Set `encoding` to the file\'s encoding, such as `encoding = "utf-16-le"` for UTF-16 without a byte order'
+    ' mark, or `encoding = "cp1252"` for Western European Windows.'
 )
 
 
