@@ -259,7 +259,7 @@ def test_publish_rejects_mask_overridden_by_inherited_class(north, has_version):
     write(MASK, upstream, text)
     refusal = north.run_for_output("policy", "publish", "--yes", status=2)
     assert re.search(r"policy.toml.*8.*would still be dropped.*personal from \*/patients", refusal)
-    north.run_for_output("policy", "publish", "comity/policy.toml")
+    north.run_for_output("policy", "publish", "comity/policy.toml", "--accept-loss")
     north.run_for_output("coalition", "join", "next.toml")
     assert read_export(name) == USUAL
     line = re.search(r"keep = \[.*?]", refusal)[0]

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import re
 import subprocess
 import time
 from collections import Counter
@@ -148,7 +149,7 @@ class JournalWriter:
         entry = getattr(report, "journal_entry", None)
         # xdist reports a crashed worker outside the phases of its test, which therefore has no entry yet.
         if report.when == "???":
-            entry = {"test": report.nodeid}
+            entry = {"test": re.sub(r"@[^\]]*$", "", report.nodeid)}
         if entry is None:
             return
         # A crash or a failed subtest has its own report, and fails the test even if all of its phases pass.
