@@ -479,13 +479,13 @@ class Project:
             self.export(asset)
         return self.type_command(re.findall("`(comity policy review.*?)`", str(refusal.value))[0] + " --yes")
 
-    def run_suggested_signing(self, review: str, proposer: Project) -> None:
+    def run_suggested_signing(self, review: str, proposer: Project, options: str = "") -> None:
         (find,) = re.findall("They can see the proposal by running:\n +(.*)", review)
         epochs = len(find_study_membership(self.home).file.epochs)
         wait_for(lambda: "To sign it" in self.type_command(find))
         (sign,) = re.findall("To sign it: +(.*)", self.type_command(find))
         wait_for(Path(shlex.split(sign)[3]).exists)
-        self.type_command(sign)
+        self.type_command(f"{sign} {options}")
         wait_for(
             lambda: all(
                 len(find_study_membership(side.home).file.epochs) > epochs for side in (self, proposer)
@@ -598,7 +598,9 @@ def test_invitee_restores_group_by_key_by_following_messages(
     assert publish_command in invitee.type_command(review_command)
     file.write_text(file.read_text() + entry)
     assert f"{publish_command} --accept-loss" in invitee.type_command(publish_command, status=2)
-    owner.run_suggested_signing(invitee.type_command(f"{publish_command} --accept-loss"), invitee)
+    owner.run_suggested_signing(
+        invitee.type_command(f"{publish_command} --accept-loss"), invitee, "--accept-loss"
+    )
     owner.export("partner_export")
     assert aggregate() == ["email", "days"]
     assert "withholds" not in caplog.text

@@ -178,12 +178,14 @@ def test_no_warning_for_incoming_members_or_future_assets(
         "--force",
         "--out",
     )
-    (warning,) = run_comity(*arguments, temp_dir / "next.toml").json["warnings"]
+    warnings = run_comity(*arguments, temp_dir / "next.toml").json["warnings"]
+    # The accepted losses are listed as plain text.
+    (warning,) = (warning for warning in warnings if isinstance(warning, dict))
     assert f"{UNI}/** does not match the assets of any member" in warning["message"]
     later_warnings = run_comity(*arguments, temp_dir / "next.toml", "--card", node_dirs[UNI].card).json[
         "warnings"
     ]
-    assert [warning["code"] for warning in later_warnings] == ["draft_replaced"]
+    assert [warning["code"] for warning in later_warnings if isinstance(warning, dict)] == ["draft_replaced"]
     run_comity("coalition", "sign", temp_dir / "next.toml", "--home", node_dirs[SOUTH].path)
     run_comity("coalition", "join", temp_dir / "next.toml", "--home", node_dirs[NORTH].path)
     admitted = ("coalition", "admit", node_dirs[UNI].card, "--home", node_dirs[NORTH].path, "--json", "--out")
