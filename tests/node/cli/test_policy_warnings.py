@@ -186,7 +186,7 @@ def test_no_warning_for_incoming_members_or_future_assets(
         "warnings"
     ]
     assert [warning["code"] for warning in later_warnings if isinstance(warning, dict)] == ["draft_replaced"]
-    run_comity("coalition", "sign", temp_dir / "next.toml", "--home", node_dirs[SOUTH].path)
+    run_comity("coalition", "sign", temp_dir / "next.toml", "--accept-loss", "--home", node_dirs[SOUTH].path)
     run_comity("coalition", "join", temp_dir / "next.toml", "--home", node_dirs[NORTH].path)
     admitted = ("coalition", "admit", node_dirs[UNI].card, "--home", node_dirs[NORTH].path, "--json", "--out")
     warnings = run_comity(*admitted, temp_dir / "more.toml").json["warnings"]
