@@ -315,7 +315,9 @@ class AssetProtections:
             yield f"classify {format_truncated_list(lowered)}"
         listed, others = ({column.name for column in entry.columns} for entry in (self.entry, other.entry))
         others = others if other._allowlist is None else set(other._allowlist)
-        if listed and other._allowlist != () and not set[str]() < others <= listed:
+        if listed and others - listed:
+            yield f"leave out {_format_column_list(sorted(others - listed))}"
+        elif listed and not others and other._allowlist is None:
             yield "write only the columns listed in its entry"
         yield from (
             _describe_obligation(obligation)

@@ -36,7 +36,7 @@ FOOTER_LABEL: Final = re.compile(
     re.IGNORECASE,
 )
 """Matches the start of the totals or the footnote that a spreadsheet has below its data."""
-_VALUE: Final = re.compile(r"[+-]?[.,]?\d[\d\s.,:/+\-TZeE%'\u2019]*|[^\s@]+@[^\s@]+\.[A-Za-z]{2,}")
+VALUE: Final = re.compile(r"[+-]?[.,]?\d[\d\s.,:/+\-TZeE%'\u2019]*|[^\s@]+@[^\s@]+\.[A-Za-z]{2,}")
 """Matches a number, a date, a time, or an email address."""
 
 Row: TypeAlias = list[str]
@@ -225,8 +225,8 @@ def _require_no_expected_name_below(rows: NumberedRows, expected: ExpectedColumn
             if _list_cells(cells, position).count(row[position].strip()) == 1 and _can_be_header(
                 rows[index:]
             ):
-                # Choosing either header would lose the IDs below the other one.
-                if expected.is_list and named and index > 1:
+                # Choosing either header would misplace the values below the other one.
+                if named and index > 1 and (expected.is_list or any(map(_has_value, cells[1:index]))):
                     raise build_second_header_error(other_line)
                 raise FileFormatError(
                     f"The header of the CSV file could be on line {line} or line {other_line}.",
@@ -275,16 +275,16 @@ def _list_cells(rows: Sequence[Row], position: int) -> list[str]:
 
 
 def _has_value(row: Row) -> bool:
-    return any(_VALUE.fullmatch(cell.strip()) for cell in row)
+    return any(VALUE.fullmatch(cell.strip()) for cell in row)
 
 
 def _has_text_above_values(row: Row, below: Sequence[Row]) -> bool:
     """Check whether a row has other text in a column that contains only numbers, dates, or email addresses."""
     for position, cell in enumerate(map(str.strip, row)):
-        if MISSING_VALUE.match(cell) or _VALUE.fullmatch(cell):
+        if MISSING_VALUE.match(cell) or VALUE.fullmatch(cell):
             continue
         others = _list_cells(below, position)
-        if others and all(map(_VALUE.fullmatch, others)):
+        if others and all(map(VALUE.fullmatch, others)):
             return True
     return False
 

@@ -60,8 +60,8 @@ def require_one_header(rows: Iterable[tuple[int, list[str]]], names: Sequence[st
 
 def build_second_header_error(line: int) -> FileFormatError:
     return FileFormatError(
-        f"Line {line} of the CSV file is a second header, which has the list's IDs in another column.",
-        "Put all of the IDs in the same column, below one header.",
+        f"Line {line} of the CSV file is a second header, with the columns in another order.",
+        "If the file joins several tables, put their columns in the same order, below one header.",
     )
 
 

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator
 from itertools import chain, count, islice, product
 from typing import Any, BinaryIO, Final
 
-from comity.steps.tables import csv_cells, csv_lists
+from comity.steps.tables import csv_cells, csv_lists, csv_sources
 from comity.steps.tables.arrow import Table, pa, pc, redact_errors, validate_column_names
 from comity.steps.tables.batches import read_next_batch
 from comity.steps.tables.csv_cells import arrow_csv
@@ -71,7 +71,7 @@ def open_csv_reader(
 
     def iter_batches() -> Iterator[Any]:
         blocks = _iter_blocks(layout, schema)
-        checked = _check_list(blocks, layout, expected) if expected.is_list else _check_source(blocks)
+        checked = _check_list(blocks, layout, expected) if expected.is_list else _check_source(blocks, layout)
         tables = (rewrite_local_numbers(table, numeric, decimal) for table in checked)
         while (table := read_next_batch(tables)) is not None:
             yield from table.to_batches()
@@ -79,12 +79,21 @@ def open_csv_reader(
     return pa.RecordBatchReader.from_batches(schema, iter_batches())
 
 
-def _check_source(tables: Iterable[Table]) -> Iterator[Table]:
-    """Yield a source's tables, and refuse a footer. Its totals would include the rows that a filter removes."""
+def _check_source(tables: Iterable[Table], layout: CsvLayout) -> Iterator[Table]:
+    """Yield a source's tables, and refuse a second header, merged rows, or a footer.
+
+    A footer's totals would include the rows that a filter removes.
+    """
+    rows_above = 0
     last_row: list[str | None] = []
     for table in tables:
         if table.num_rows:
             last_row = [column[-1].as_py() for column in table.columns]
+            csv_sources.require_no_header_row(table, rows_above)
+            for position, column in enumerate(table.columns):
+                if _has_line_break(column):
+                    csv_sources.require_no_merged_rows(table, position, layout.file.separator, rows_above)
+        rows_above += table.num_rows
         yield table
     if not all(last_row) and FOOTER_LABEL.match((last_row[0] or "").strip()):
         raise FileFormatError(

@@ -67,3 +67,40 @@ def test_joined_lists_with_swapped_columns_stop_the_export(shop, rows, options):
     assert f"Line {rows + 2} " in error["message"]
     assert "--list-header" not in str(error)
     assert not Path("vendor.csv").exists()
+
+
+HEADER = "id,email,region,phone\n"
+ROW = "7,ann@example.org,north,555-0100\n"
+
+
+@pytest.mark.parametrize(
+    ("rows", "options"),
+    [
+        (f"{ROW * 3}phone,email,region,id\n555-0101,bo@example.org,south,8\n", ()),
+        (f"{ROW * 3}phone,email,region,id\n555-0101,bo@example.org,south,8\n", ("--header", "1")),
+        (f"{ROW * 500}Mobile,Email,Region,ID\n555-0101,bo@example.org,south,8\n", ()),
+        (
+            f'{ROW}7,a@example.org,"north,555-0100\n8,bo@example.org,south,555-0101\n9,c@example.org,west",1\n',
+            (),
+        ),
+    ],
+    ids=["joined", "joined-with-option", "joined-and-renamed", "stray-quotes"],
+)
+def test_source_whose_values_moved_to_another_column_is_refused(shop, rows, options):
+    shop.start()
+    Path("customers.csv").write_text(HEADER + rows)
+    error = shop.export(*options, status=1)["error"]
+
+    assert "--header" not in str(error)
+    assert not Path("vendor.csv").exists()
+
+
+def test_multi_line_address_and_a_column_name_as_a_value_are_sent(shop):
+    shop.start()
+    address = "1 Main St, Apt 2\nSpringfield, IL, 62701"
+    Path("customers.csv").write_text(
+        f'{HEADER}{ROW}8,b@example.org,"{address}",555-0101\n9,c@example.org,email,555-0102\n'
+    )
+    shop.export()
+
+    assert read_sent_rows()["region"] == ["north", address, "email"]
