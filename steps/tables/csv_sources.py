@@ -63,7 +63,7 @@ def _find_value_columns(table: Table) -> set[int]:
     """Return the positions of the columns that contain only numbers, dates, or email addresses."""
     positions = set[int]()
     for position, column in enumerate(table.columns):
-        cells = list(filter(None, column.to_pylist()))
+        cells: list[str] = [cell for cell in column.to_pylist() if cell]
         if cells and all(map(VALUE.fullmatch, cells)):
             positions.add(position)
     return positions

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 
 import pytest
 
@@ -107,6 +108,9 @@ def test_fetched_version_can_be_approved_again_after_a_withdrawal(study_harness)
         study.read()
     assert [row["state"] for row in study.north.comity("release", "list")] == ["waiting"]
 
+    # Within the same second, a new approval would be identical to the withdrawn record.
+    second = int(time.time())
+    wait_until_truthy(lambda: int(time.time()) > second)
     officer("approve", f"{NORTH}/released", "--to", study.institute.name, "--yes")
     assert len(study.read())
     assert study.north.comity("release", "list") == []

@@ -93,7 +93,7 @@ def test_warns_about_misspelled_asset_in_publish(tmp_path: Path, caplog: pytest.
     publish = ["kpet", "deep/l", "swapped", "of/another/location", "pickle*"]
     resources = {"io_manager": GovernedFilesIOManager(base=str(tmp_path), publish=publish), "other": object()}
     warn_about_misspelled_publish(dg.Definitions(assets=[kept, swapped, pickled, both], resources=resources))
-    assert [record.message for record in caplog.records] == [
+    assert [record.getMessage() for record in caplog.records] == [
         "`publish` lists kpet, which is not an asset in this code location. Did you mean kept?"
     ]
 
