@@ -93,7 +93,7 @@ class EnforcementDetails(TypedDict, total=False):
 
 
 def summarize_enforcement(
-    version: MaterializationRecord, disallowed: list[str]
+    version: "MaterializationRecord", disallowed: list[str]
 ) -> tuple[list[str], EnforcementDetails]:
     """Return the columns withheld from an asset version, and details of how its permit was enforced.
 
@@ -120,7 +120,7 @@ def summarize_enforcement(
 
 
 def summarize_content_enforcement(
-    content: Content, disallowed: list[str]
+    content: "Content", disallowed: list[str]
 ) -> tuple[list[str], EnforcementDetails]:
     """Return a version's withheld columns and how its permit was enforced, based only on its content metadata.
 
