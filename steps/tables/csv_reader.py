@@ -85,6 +85,7 @@ def _check_source(tables: Iterable[Table], layout: CsvLayout) -> Iterator[Table]
     A footer's totals would include the rows that a filter removes.
     """
     rows_above = 0
+    previous: Table | None = None
     last_row: list[str | None] = []
     for table in tables:
         if table.num_rows:
@@ -92,7 +93,10 @@ def _check_source(tables: Iterable[Table], layout: CsvLayout) -> Iterator[Table]
             csv_sources.require_no_header_row(table, rows_above)
             for position, column in enumerate(table.columns):
                 if _has_line_break(column):
-                    csv_sources.require_no_merged_rows(table, position, layout.file.separator, rows_above)
+                    csv_sources.require_no_merged_rows(
+                        table, previous, position, layout.file.separator, rows_above
+                    )
+            previous = table
         rows_above += table.num_rows
         yield table
     if not all(last_row) and FOOTER_LABEL.match((last_row[0] or "").strip()):

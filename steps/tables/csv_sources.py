@@ -40,13 +40,21 @@ def _list_spellings(name: str) -> set[str]:
     }
 
 
-def require_no_merged_rows(table: Table, position: int, separator: str, rows_above: int) -> None:
-    """Refuse a cell of the column at `position` whose lines are exactly the rows that two stray quotes would merge."""
+def require_no_merged_rows(
+    table: Table, previous: Table | None, position: int, separator: str, rows_above: int
+) -> None:
+    """Refuse a cell of the column at `position` whose lines are exactly the rows that two stray quotes would merge.
+
+    `previous` is the batch above `table`, which shows what the columns contain even if `table` has no ordinary row.
+    """
     width = table.num_columns
     if width == 1:
         return
     has_break = pc.match_substring_regex(table.column(position), "[\r\n]").fill_null(fill_value=False)
-    value_columns = _find_value_columns(table.filter(pc.invert(has_break)).slice(0, _SAMPLE_ROWS))
+    ordinary = table.filter(pc.invert(has_break))
+    if not ordinary.num_rows and previous is not None:
+        ordinary = previous
+    value_columns = _find_value_columns(ordinary.slice(0, _SAMPLE_ROWS))
     indexes = pc.indices_nonzero(has_break)
     for index, cell in zip(
         indexes.to_pylist(), table.column(position).take(indexes).to_pylist(), strict=True

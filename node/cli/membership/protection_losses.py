@@ -9,6 +9,7 @@ from typing import Final
 
 import msgspec
 
+from comity.attestation.policy.engine import expand_class_ancestors
 from comity.node.cli.terminal.options import SigningOptions
 from comity.node.client import NodeError
 from comity.node.client.governance_schemas import DecisionTrialRequest, DraftPolicies, InheritanceChange
@@ -146,14 +147,11 @@ def _describe_wider_issuers(file: CoalitionFile) -> Iterator[str]:
 
 def _collect_issuers(taxonomy: Taxonomy, name: str, members: set[str]) -> set[str]:
     """Return the members that can grant an authority class, either directly or through one of its subclasses."""
+    parents = {authority.name: authority.within for authority in taxonomy.classes if authority.within}
     issuers = set[str]()
-    pending = [authority for authority in taxonomy.classes if authority.name == name]
-    remaining = [authority for authority in taxonomy.classes if authority.name != name]
-    while pending:
-        parent = pending.pop()
-        issuers.update(parent.issuers or members)
-        pending += (authority for authority in remaining if authority.within == parent.name)
-        remaining = [authority for authority in remaining if authority.within != parent.name]
+    for authority in taxonomy.classes:
+        if name in expand_class_ancestors([authority.name], parents):
+            issuers.update(authority.issuers or members)
     return issuers
 
 

@@ -80,7 +80,7 @@ ROW = "7,ann@example.org,north,555-0100\n"
         (f"{ROW * 3}phone,email,region,id\n555-0101,bo@example.org,south,8\n", ("--header", "1")),
         (f"{ROW * 500}Mobile,Email,Region,ID\n555-0101,bo@example.org,south,8\n", ()),
         (
-            f'{ROW}7,a@example.org,"north,555-0100\n8,bo@example.org,south,555-0101\n9,c@example.org,west",1\n',
+            f'{ROW}7,,"north,1\n8,,south,2\n9,,west",3\n',
             (),
         ),
     ],
