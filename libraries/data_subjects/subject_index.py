@@ -23,11 +23,15 @@ from uuid import UUID
 
 import msgspec
 
+from comity.libraries.data_subjects.id_formats import describe_id_formats
+
 HASH_BYTES: Final = 32
 LIST_HASH_BYTES: Final = 16
 """The size of the hash of one filter list entry."""
 LIST_ENTRIES_MAX: Final = 2_000_000
 """The maximum number of entries in a filter list. The node and the step both keep the whole list in memory."""
+ENTRIES_PER_ID_MAX: Final = 4
+"""The most index entries that one ID of a list can have: itself, its normalized spelling, and two format entries."""
 SUBJECTS_MAX: Final = 10_000_000
 """The maximum number of data subjects in one version. The step keeps all of them in memory."""
 HEADER_BYTES_MAX: Final = 4_096
@@ -83,6 +87,8 @@ class SubjectSet:
 
     column: str
     texts: Collection[str]
+    has_blanks: bool = False
+    """Whether some rows have no ID."""
 
 
 class IndexHeader(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -100,8 +106,12 @@ class IndexHeader(msgspec.Struct, frozen=True, omit_defaults=True):
     """The distinct lengths of the all-digit IDs and normalized spellings with a leading zero, in ascending order. It is
     `None` in an index from before 0.9.0.
     """
-    numbers: bool = False
-    """Whether an ID or a normalized spelling has only digits."""
+    kinds: tuple[str, ...] = ()
+    """The kinds of the IDs, such as `number` and `email`. An index from before 0.9.0 has none."""
+    formats: tuple[str, ...] = ()
+    """The formats of the numbers and codes among the IDs (see `id_formats`)."""
+    blanks: bool = False
+    """Whether some rows have no ID."""
     notes: bool = False
     """Whether some of the IDs are garbled, or seem to be followed by a note or another ID, as in `1021;by phone`."""
 
@@ -191,11 +201,13 @@ def build_subject_index(subjects: SubjectSet, salt: str, key: bytes, nonce: str 
     pseudonyms = any(text.startswith("p_") and len(text) == len("p_") + HASH_BYTES for text in subjects.texts)
     # An index with more subjects is too large to be used as a filter list.
     spellings = len(subjects.texts) <= LIST_ENTRIES_MAX
-    normalized = set(map(normalize_spelling, subjects.texts if spellings else ())).difference(subjects.texts)
+    normalized = set(map(normalize_spelling, subjects.texts if spellings else ()))
+    described = describe_id_formats(normalized)
+    normalized.difference_update(subjects.texts)
     entries = [hash_subject(key, text) for text in subjects.texts]
-    entries += (hash_subject(key, text)[:LIST_HASH_BYTES] + NORMALIZED_ENTRY_SUFFIX for text in normalized)
+    other_texts = chain(normalized, described.entries)
+    entries += (hash_subject(key, text)[:LIST_HASH_BYTES] + NORMALIZED_ENTRY_SUFFIX for text in other_texts)
     widths = _list_padded_widths(chain(subjects.texts, normalized))
-    numbers = any(map(str.isdigit, chain(subjects.texts, normalized)))
     notes = spellings and (_has_notes(subjects.texts) or _has_garbled_ids(subjects))
     header = IndexHeader(
         subjects.column,
@@ -205,7 +217,9 @@ def build_subject_index(subjects: SubjectSet, salt: str, key: bytes, nonce: str 
         spellings,
         nonce,
         widths,
-        numbers,
+        described.kinds,
+        described.formats,
+        subjects.has_blanks,
         notes,
     )
     return msgspec.json.encode(header) + b"\n" + b"".join(sorted(entries))

@@ -11,9 +11,9 @@ from typing import Final
 
 from comity.protocol.decision_inputs.masked_columns import MaskedColumn, UpstreamMasking
 
-VALUES_BYTES_MAX: Final = 256 * 1_048_576
-"""The maximum size of the node's response. It fits three lists of the maximum length in base64, with two spellings of
-each entry.
+VALUES_BYTES_MAX: Final = 512 * 1_048_576
+"""The maximum size of the node's response. It fits three lists of the maximum length in base64, with all of the
+entries that an ID can have.
 """
 KEY_ID_BYTES: Final = 8
 
@@ -47,8 +47,12 @@ class FilterListValues:
 
     This is also empty if the list was indexed by Comity 0.8.0 or earlier.
     """
-    has_numbers: bool = True
-    """Whether the list may have IDs that consist only of digits."""
+    kinds: list[str] = field(default_factory=list[str])
+    """The kinds of the list's IDs, such as `number` and `email`. It is empty if they are unknown."""
+    formats: list[str] = field(default_factory=list[str])
+    """The formats of the list's numbers and codes, whose format entries are among `spellings`."""
+    filters_several_columns: bool = False
+    """Whether the step applies the list to several columns, each of which may have only one of its kinds of ID."""
     column: str = ""
     """The list's ID column."""
 

@@ -17,6 +17,7 @@ from typing import Final, Literal, NamedTuple
 
 from comity.libraries.data_subjects.index_entries import count_subjects, iter_missing_subjects, split_entries
 from comity.libraries.data_subjects.subject_index import (
+    ENTRIES_PER_ID_MAX,
     HASH_BYTES,
     HEADER_BYTES_MAX,
     INDEX_BYTES_MAX,
@@ -260,7 +261,8 @@ def load_filter_list_values(
     """
     with _LOAD_LOCK:
         data, _ = read_file(
-            home.get_subject_index_path(digest), HEADER_BYTES_MAX + 2 * LIST_ENTRIES_MAX * HASH_BYTES
+            home.get_subject_index_path(digest),
+            HEADER_BYTES_MAX + ENTRIES_PER_ID_MAX * LIST_ENTRIES_MAX * HASH_BYTES,
         )
         header = parse_index_header(data[:HEADER_BYTES_MAX])
         key = derive_data_key(home, header.salt) if header is not None else b""
@@ -284,6 +286,7 @@ def load_filter_list_values(
         header.pseudonyms,
         spellings,
         padded_widths=list(widths),
-        has_numbers=header.numbers or header.padded_widths is None,
+        kinds=list(header.kinds),
+        formats=list(header.formats),
         column=header.column,
     )

@@ -48,14 +48,10 @@ from comity.protocol.decision_inputs.value_obligations import (
     ColumnObligation,
 )
 from comity.steps.enforcement.column_names import fold_case, plan_column_obligations
-from comity.steps.enforcement.leading_zeros import (
+from comity.steps.enforcement.id_mismatches import (
     MismatchResponse,
-    build_mismatch_error,
-    build_prefix_error,
     choose_mismatch_response,
-    flag_listed_with_other_zeros,
-    flag_listed_without_prefix,
-    require_more_than_numbers,
+    flag_mismatched_ids,
 )
 from comity.steps.enforcement.obligations import (
     MIN_GROUP_ROWS,
@@ -562,7 +558,7 @@ def build_row_filter(
     - A row whose ID is missing or empty is never kept.
     - If the list names people to exclude, an ID also matches after its spelling is normalized.
     - A row with a pseudonym is kept without a lookup if an upstream step applied the list before pseudonymizing.
-    - If an ID is listed only with other leading zeros, or without its prefix, `on_mismatch` decides what happens.
+    - If an ID is listed only in another format, such as with leading zeros, `on_mismatch` decides what happens.
 
     The returned function raises `UnwritableError` if an AI agent wrote the IDs. It also does so if the list and the
     column can't be compared, because only one of them is pseudonymized or because they use different pseudonym keys.
@@ -613,15 +609,7 @@ def build_row_filter(
             texts = plain
             listed |= _flag_cells_with_listed_ids(texts, is_listed)
         ids = pa.array(texts, pa.large_string()).fill_null("")
-        mismatched = ~listed & flag_listed_with_other_zeros(ids, value_list.padded_widths, is_listed)
-        if mismatched.any() and on_mismatch != "remove_rows":
-            raise build_mismatch_error(obligation, int(mismatched.sum()) if on_mismatch == "fail" else None)
-        if value_list.has_numbers and not keeps_listed:
-            mismatched |= ~listed & flag_listed_without_prefix(ids, is_listed)
-            if mismatched.any() and on_mismatch != "remove_rows":
-                raise build_prefix_error(obligation)
-        elif value_list.hashes and not keeps_listed and on_mismatch != "remove_rows":
-            require_more_than_numbers(ids, obligation)
+        mismatched = flag_mismatched_ids(ids, listed, is_listed, value_list, obligation, on_mismatch)
         is_allowed = listed if keeps_listed else ~(listed | mismatched)
         return pc.or_(already_met, pc.and_(pc.not_equal(ids, ""), pa.array(is_allowed)))
 

@@ -7,6 +7,7 @@ import secrets
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import reduce
 from typing import Any
 
 from comity.node.client import CodedReason, NodeClient, NodeError, StepRequest
@@ -21,10 +22,11 @@ from comity.steps.lifecycle.errors import StepRefused, translate_node_error
 from comity.steps.lifecycle.leases import hold_requested_lease
 from comity.steps.node_access.retrying_client import RetryingClient
 from comity.steps.python_api.step import log
-from comity.steps.tables.arrow import Table, pa, serialize_table
+from comity.steps.tables.arrow import Table, pa, pc, serialize_table
 from comity.steps.tables.batches import collect_table, convert_step_output
 from comity.steps.tables.data_frames import get_default_table_kind, with_table_kind
 from comity.steps.tables.formats import CsvSettings
+from comity.steps.tables.pandas_types import STRING_TYPES
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +81,7 @@ class ListImport:
                 " file starts with a header row."
             )
         schema = pa.schema([reader.schema.field(matches[0])])
-        batches = (batch.select(matches) for batch in reader)
+        batches = (_drop_empty_rows(batch, matches[0]).select(matches) for batch in reader)
         return collect_table(convert_step_output(pa.RecordBatchReader.from_batches(schema, batches)))
 
     def find_record(self, client: NodeClient, source: Source) -> str:
@@ -92,3 +94,16 @@ class ListImport:
             request = ListRefreshRequest(escape_asset_name(self.asset), digest, len(data))
             return client.refresh_list(request).record
         return ""
+
+
+def _drop_empty_rows(batch: Any, id_column: str) -> Any:
+    """Remove the rows that have no value at all, so that only a row with other values counts as lacking its ID."""
+    if pc.all(_flag_filled_cells(batch.column(id_column))).as_py():
+        return batch
+    return batch.filter(reduce(pc.or_, map(_flag_filled_cells, batch.columns)))
+
+
+def _flag_filled_cells(column: Any) -> Any:
+    if column.type in STRING_TYPES:
+        return pc.not_equal(pc.utf8_trim_whitespace(column), "").fill_null(fill_value=False)
+    return pc.is_valid(column)

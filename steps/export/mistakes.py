@@ -23,10 +23,12 @@ from comity.steps.enforcement.restriction import iter_nested_columns
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.tables.arrow import Table, pa, pc
 from comity.steps.tables.formats import build_unwritable_error
-from comity.steps.tables.pandas_types import decode_dictionary
+from comity.steps.tables.pandas_types import STRING_TYPES, decode_dictionary
 
 DISTINCT_VALUES_MIN: Final = 3
 """Columns with fewer distinct values, such as flags, are often equal by coincidence."""
+CATEGORIES_MAX: Final = 250
+"""The most distinct values that a column of repeated labels, such as countries, is expected to have."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,10 +77,13 @@ def require_no_duplicate_of_replaced(sample: Table, permitted: PermittedOutput) 
             raise build_unwritable_error("column_copied", text, column=name, source=source)
 
 
-def require_no_duplicate_of_personal(
+def require_no_duplicate_of_withheld(
     sample: Table, permitted: PermittedOutput, lifecycle: StepLifecycle
 ) -> None:
-    """Refuse a column that would be sent unchanged, although it equals a withheld personal one in every sampled row."""
+    """Refuse a column that would be sent unchanged, although it equals a withheld one in every sampled row.
+
+    The withheld column must be personal, or contain text that could identify someone.
+    """
     allowed = permitted.filter_allowed_columns(sample.column_names)
     unchanged = sorted(set(allowed) - find_replaced_columns(allowed, permitted))
     withheld = defaultdict[object, list[str]](list)
@@ -105,6 +110,27 @@ def require_no_duplicate_of_personal(
         }
         if reasons:
             raise build_personal_data_error(reasons, permitted)
+
+    # The policy may not classify a column with an ambiguous name, such as `full_name`.
+    exempt = permitted.export.unsearched if permitted.export else ()
+    for note in notes:
+        if not filter_listed_columns([note.name], exempt) and _could_identify(sample.column(note.name)):
+            text = (
+                f"Column {note.name!r} has the same values as {note.sources[0]!r}, which the permit withholds. Remove"
+                f" {note.name!r} from `keep`, or list it under `plain` if it may be sent."
+            )
+            raise build_unwritable_error("column_copied", text, column=note.name, source=note.sources[0])
+
+
+def _could_identify(column: Any) -> bool:
+    """Check whether a column contains text with letters, and has too many distinct values to be a category."""
+    column = decode_dictionary(column)
+    if column.type not in STRING_TYPES:
+        return False
+    texts = column.drop_null()
+    distinct = pc.unique(texts)
+    is_varied = len(distinct) > min(CATEGORIES_MAX, len(texts) / 2)
+    return is_varied and bool(pc.any(pc.match_substring_regex(distinct, r"\pL\pL")).as_py())
 
 
 def _read_first_texts(column: Any) -> tuple[str | None, ...] | None:

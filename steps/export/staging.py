@@ -144,7 +144,7 @@ class ExportLocation(StagedLocation):
         mistakes.require_no_nested_fields(sample.schema, permitted)
         mistakes.require_lists_used(permitted, self._expected.lists, lifecycle.response.filter_lists)
         mistakes.require_no_duplicate_of_replaced(sample, permitted)
-        mistakes.require_no_duplicate_of_personal(sample, permitted, lifecycle)
+        mistakes.require_no_duplicate_of_withheld(sample, permitted, lifecycle)
         if self._file_format == "csv":
             mistakes.require_csv_types(sample.schema, permitted)
         if not self._expected.allows_missing_columns:

@@ -95,7 +95,7 @@ class StagedOutput(OutputWriter):
             version.prepared = sample
             version.restricted = sample.restricted
             return version
-        from comity.steps.enforcement.leading_zeros import mark_as_agent_result
+        from comity.steps.enforcement.id_mismatches import mark_as_agent_result
         from comity.steps.enforcement.restriction import restrict_table
         from comity.steps.tables.column_checks import cast_null_columns_to_string
         from comity.steps.tables.data_frames import PANDAS, get_default_table_kind, is_lazy, with_table_kind

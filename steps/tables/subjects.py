@@ -62,6 +62,7 @@ def collect_subjects(
         )
     texts = set[str]()
     rows = 0
+    has_blanks = False
     for table in read_columns([column]):
         rows += table.num_rows
         if has_rounded_ids(table.column(column)):
@@ -72,6 +73,7 @@ def collect_subjects(
                     NOT_INDEXED, f"{prefix} contains a value that is not a string, integer, or UUID."
                 )
             texts.add(text)
+        has_blanks |= "" in texts
         texts.discard("")
         if len(texts) > SUBJECTS_MAX:
             raise build_unwritable_error(
@@ -83,4 +85,4 @@ def collect_subjects(
         raise build_unwritable_error(
             NOT_INDEXED, f"{prefix} is empty in every row or is withheld by the permit."
         )
-    return SubjectSet(column, texts)
+    return SubjectSet(column, texts, has_blanks)

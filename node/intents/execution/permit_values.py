@@ -152,9 +152,10 @@ def build_permit_values(
             values.keys[kind] = _get_authorized_pseudonym_key(grant, home, intent_record, kind)
     for name in lists:
         exports = _list_outputs_with_opt_out_list(response, name)
-        values.lists[name] = _get_authorized_list(
-            grant, loaded, step, intent, name, in_any_spelling=bool(exports)
-        )
+        listed = _get_authorized_list(grant, loaded, step, intent, name, in_any_spelling=bool(exports))
+        filters = [each.parameters for each in obligations if each.parameters.get("list") == name]
+        columns = {parameters.get("column") for parameters in filters}
+        values.lists[name] = replace(listed, filters_several_columns=len(columns) > 1)
         if exports and (version := find_filter_list_version(core, intent, name)):
             # The permit may cite an earlier version than the latest, which is the one that a start checks.
             require_no_loss(core, home, version[1])

@@ -236,6 +236,26 @@ def test_opt_out_with_other_leading_zeros_stops_the_export_until_both_forms_are_
     assert read_sent_rows()["id"] == ["9"]
 
 
+@pytest.mark.parametrize(
+    ("row", "code"),
+    [
+        (",by phone", "input_without_lineage"),
+        ("N/A,by phone", "obligation_column_invalid"),
+        ("C7,by phone", "obligation_column_invalid"),
+        ("a@example.org,by mail", "obligation_column_invalid"),
+    ],
+)
+def test_opt_out_without_a_usable_id_stops_the_export_until_it_is_corrected(shop, row, code):
+    shop.start(FILTERED)
+    Path("opt_outs.csv").write_text(f"person,note\n8,online\n{row}\n")
+    assert shop.list_refusal_codes(*LIST) == [code]
+
+    # A spreadsheet's empty rows are about nobody.
+    Path("opt_outs.csv").write_text("person,note\n8,online\n,\n007,by phone\n,\n")
+    shop.export(*LIST)
+    assert read_sent_rows()["id"] == ["9"]
+
+
 def test_truncated_opt_out_list_stops_the_export_by_default(shop):
     shop.start(FILTERED)
     Path("opt_outs.csv").write_text("person\n" + "".join(f"{number}\n" for number in range(8, 30)))

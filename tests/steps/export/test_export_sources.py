@@ -70,6 +70,21 @@ def test_duplicate_of_a_masked_column_is_refused_but_an_independent_column_is_un
     assert read_sent_rows() == {"billing": ["hidden"] * 300, "shipping": billing[::-1]}
 
 
+@pytest.mark.parametrize("is_plain", [False, True])
+def test_duplicate_of_withheld_names_is_refused_unless_it_is_plain(shop, is_plain):
+    shop.start('outgoing\nkeep = ["label", "country"]' + ('\nplain = ["label"]' if is_plain else ""))
+    names = [f"Ann Lee {number}" for number in range(30)]
+    countries = ["de", "fr", "it"] * 10
+    table = {"full_name": names, "label": names, "billing_country": countries, "country": countries}
+    pd.DataFrame(table).to_parquet("stored.parquet")
+
+    if is_plain:
+        shop.export(source="stored.parquet")
+        assert read_sent_rows() == {"label": names, "country": countries}
+    else:
+        assert shop.list_refusal_codes(source="stored.parquet") == ["column_copied"]
+
+
 def test_another_asset_cannot_be_named_for_a_recorded_location(shop):
     shop.start(WITH_CONTACT)
     shop.record(comity.Asset("customers", file="stored.parquet"), ROWS)

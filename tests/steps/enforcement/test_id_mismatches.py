@@ -1,20 +1,28 @@
-"""Tests that a list filter refuses IDs that are listed only with other leading zeros, and that it finds every hash."""
+"""Tests that a list filter refuses IDs that are listed only in another format, and that it finds every hash."""
 
 from __future__ import annotations
 
 import io
+from dataclasses import replace
 
 import duckdb
 import pyarrow as pa
 import pytest
 
-from comity.libraries.data_subjects.subject_index import LIST_HASH_BYTES, hash_subject
+from comity.libraries.data_subjects.index_entries import split_entries
+from comity.libraries.data_subjects.subject_index import (
+    LIST_HASH_BYTES,
+    SubjectSet,
+    build_subject_index,
+    hash_subject,
+    parse_index_header,
+)
 from comity.node.client import CodedReason
 from comity.node.client.permit_values import FilterListValues, PermitValues
 from comity.steps.dbt.restricting import restrict_model_query
 from comity.steps.enforcement import masking
 from comity.steps.enforcement.checking import require_within_permit, wrap_arrow_table
-from comity.steps.enforcement.leading_zeros import mark_as_agent_result
+from comity.steps.enforcement.id_mismatches import mark_as_agent_result
 from comity.steps.enforcement.restriction import restrict_table
 from comity.steps.enforcement.written_csv import restrict_csv
 from comity.steps.tables import batches, csv_reader
@@ -29,13 +37,19 @@ FILTERS = pytest.mark.parametrize("code", ["without_listed", "only_listed"])
 MISMATCH = "at least 1 of the column's IDs only with a different number of leading zeros"
 
 
-def build_permit(listed, code="without_listed"):
-    hashes = b"".join(hash_subject(b"k", text)[:LIST_HASH_BYTES] for text in listed)
-    widths = sorted({len(text) for text in listed if text.startswith("0") and text.isdigit()} - {1})
-    has_numbers = any(map(str.isdigit, listed))
-    values = PermitValues(
-        lists={"them": FilterListValues(b"k", hashes, padded_widths=widths, has_numbers=has_numbers)}
+def build_permit(listed, code="without_listed", **changes):
+    index = build_subject_index(SubjectSet("id", listed), "00", b"k")
+    header = parse_index_header(index)
+    hashes, spellings = split_entries(index)
+    them = FilterListValues(
+        b"k",
+        hashes,
+        spellings=spellings,
+        padded_widths=list(header.padded_widths),
+        kinds=list(header.kinds),
+        formats=list(header.formats),
     )
+    values = PermitValues(lists={"them": replace(them, **changes)})
     return build_permitted_output(
         "north/t", [], [CodedReason(code, {"column": "id", "list": "them"})], values
     )
@@ -92,7 +106,8 @@ def test_list_in_any_order_is_searched_completely():
     # Some of these hashes end with a zero byte, which NumPy treats as padding.
     ids.sort(key=lambda text: hash_subject(b"k", text))
     for listed in (ids[1:-1], ids[-2:0:-1]):
-        assert list_kept_ids(ids, build_permit(listed)) == [ids[0], ids[-1]]
+        hashes = b"".join(hash_subject(b"k", text)[:LIST_HASH_BYTES] for text in listed)
+        assert list_kept_ids(ids, build_permit(listed, hashes=hashes)) == [ids[0], ids[-1]]
 
 
 @pytest.mark.parametrize(
@@ -183,3 +198,78 @@ def test_one_stray_id_does_not_hide_a_different_format(ids, listed):
     with pytest.raises(UnwritableError) as caught:
         list_kept_ids(ids, build_permit([listed]))
     assert caught.value.cause.code == "obligation_column_invalid"
+
+
+NUMBERS = [str(number) for number in range(1000, 1020)]
+CODES = [f"C-{number}" for number in NUMBERS]
+ADDRESSES = [f"person{number}@example.org" for number in NUMBERS]
+UUIDS = [f"00000000-0000-4000-8000-00000000{number}" for number in NUMBERS]
+
+
+@pytest.mark.parametrize(
+    ("listed", "ids", "kept"),
+    [
+        (["1001"], ["999", "1.001"], ["999"]),
+        (["C1007"], ["C-1007", "C-1008"], ["C-1008"]),
+        (["C-1007"], ["c1007", "c1008"], ["c1008"]),
+        (["C 1007", "C-1009"], ["C-1007", "C-1008"], ["C-1008"]),
+        (["(555) 010-1234"], ["555-010-1234", "555-010-9999"], ["555-010-9999"]),
+        (["123-45-6789", "5"], [123456789, 7], [7]),
+        (["1003", "C1007"], [1003, 1007, 1008], [1008]),
+        (["1003", "#01007"], ["1007", "1008"], ["1008"]),
+        (["1003", "1007a"], ["1007", "1008"], ["1008"]),
+    ],
+)
+def test_id_listed_with_other_punctuation_or_an_affix_is_never_kept(listed, ids, kept):
+    permitted = build_permit(listed)
+    with pytest.raises(UnwritableError) as caught:
+        list_kept_ids(ids, permitted)
+    assert caught.value.cause.code == "obligation_column_invalid"
+    assert "1007" not in repr(caught.value.cause)
+    assert list_kept_ids(ids, mark_as_agent_result(permitted)) == kept
+
+
+@pytest.mark.parametrize(
+    ("listed", "ids"),
+    [
+        (["1000"], ["999", "1.000", "1.001"]),
+        (["1004"], ADDRESSES),
+        ([ADDRESSES[0], "1004"], ADDRESSES),
+        ([ADDRESSES[0], "ann at example.org"], ADDRESSES),
+        (["1004", ADDRESSES[0]], NUMBERS),
+        (["1004", "Ann Lee"], NUMBERS),
+        (["C-1004", "Ann Lee"], CODES),
+        ([ADDRESSES[0]], CODES),
+        (["1004"], UUIDS),
+        (["1004"], ["ann", "bob"]),
+        (["1004"], [f"{code}-EU" for code in CODES]),
+        ([UUIDS[0]], NUMBERS),
+        ([UUIDS[0], UUIDS[1][:-1]], UUIDS),
+    ],
+)
+def test_list_with_ids_that_the_column_cannot_have_is_refused(listed, ids):
+    with pytest.raises(UnwritableError) as caught:
+        list_kept_ids(ids, build_permit(listed))
+    assert caught.value.cause.code == "obligation_column_invalid"
+
+
+@pytest.mark.parametrize(
+    ("listed", "others"),
+    [
+        (["1-23"], ["12-3", "1-24"]),
+        (["EU-100"], ["US-100", "EU-101"]),
+        (["alice", "bob7"], ["carol1", "dave22"]),
+        (["7", "G-2001"], NUMBERS),
+        (["7", "guest@example.org"], [*NUMBERS, "other@example.org"]),
+        ([UUIDS[0].replace("-", "")], UUIDS[1:]),
+    ],
+)
+def test_list_and_column_that_agree_on_mixed_formats_are_filtered(listed, others):
+    assert list_kept_ids([*listed, *others], build_permit(listed)) == others
+    assert list_kept_ids(others, build_permit(listed)) == others
+
+
+def test_list_for_several_columns_may_have_a_kind_of_id_for_each():
+    permitted = build_permit([ADDRESSES[0], NUMBERS[0]], filters_several_columns=True)
+    assert list_kept_ids(ADDRESSES, permitted) == ADDRESSES[1:]
+    assert list_kept_ids(NUMBERS, permitted) == NUMBERS[1:]
