@@ -1,4 +1,4 @@
-"""Finds out whether the filter lists that a step relies on are pending in its run, or differ from their records.
+"""Finds out whether the filter lists that a step relies on are pending in its run, changed, or unreadable.
 
 A list needn't be among a step's dependencies, or even in its project, because the policy can name any asset.
 """
@@ -18,6 +18,7 @@ from comity.dagster_bridge.gate.engine_inputs import open_manager_table
 from comity.dagster_bridge.gate.hashed_deps import measure_partition
 from comity.dagster_bridge.gate.output_stores import VerifyingIOManager, find_declared_location
 from comity.dagster_bridge.gate.pending_lists import is_list_pending
+from comity.dagster_bridge.introspection.asset_facts import is_external_with_io_manager
 from comity.dagster_bridge.introspection.declared_table import DeclaredTable
 from comity.dagster_bridge.introspection.internals import StepExecutionContext
 from comity.dagster_bridge.introspection.project_io_managers import AssetLoader
@@ -27,6 +28,7 @@ from comity.protocol.serialization.name_escaping import AssetName, AssetPartitio
 from comity.steps.engines.table import Table
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.lifecycle.stored_lists import (
+    UNREADABLE_COPY,
     ListCopy,
     RecordedList,
     describe_hashed_copy,
@@ -94,26 +96,51 @@ class ProjectLists:
     def hash_list(self, key: dg.AssetKey, asset: str, media_type: str) -> ListCopy | None:
         """Hash a list in the same way as its record, which has this media type, or return `None` if that can't be done.
 
+        The result is `UNREADABLE_COPY` if the list isn't at the location that the project declares.
+
         Raises:
-            Exception: whatever the project's code raises, for example because the list isn't stored there.
+            Exception: whatever the project's code raises, for example because its IO manager never stored the list.
         """
         node = self.graph.get(key)
         location = find_declared_location("/".join(key.path), node.metadata, self.locations)
+        try:
+            return self._hash_copy(node, location, asset, media_type)
+        except Exception as exc:
+            # Outside a step, the process is confined, so any other error may be due to that.
+            is_evidence = self.context is not None or isinstance(exc, FileNotFoundError)
+            if is_evidence and self._is_declared(node, location, media_type):
+                return UNREADABLE_COPY
+            raise
+
+    def _is_declared(self, node: Any, location: DataLocation | None, media_type: str) -> bool:
+        if not isinstance(location, Table):
+            return location is not None or is_external_with_io_manager(node)
+        if self.definitions is None:
+            return False
+        declared = DeclaredTable(self.definitions, node, location, self.instance)
+        return is_engine_table(media_type) or declared.contains_asset_data()
+
+    def _hash_copy(
+        self, node: Any, location: DataLocation | None, asset: str, media_type: str
+    ) -> ListCopy | None:
         if isinstance(location, Table):
             if content := self._hash_table(node, location, media_type):
                 return describe_hashed_copy(content, media_type)
         elif location is not None:
             # A file isn't parsed, because one that can no longer be read as a table differs from its record too.
             stored = resolve_declared_location(location, "")
+            # A function's string is taken for a path only if that path exists.
+            if stored is None or isinstance(stored, str):
+                raise FileNotFoundError
             content = measure_path(stored) if isinstance(stored, Path) else measure_loaded_value(stored)[0]
             return describe_hashed_copy(content, media_type)
         config = self.context.run_config.get("resources") if self.context else None
         hash_input = partial(_hash_with_manager, asset, media_type)
         with AssetLoader(self.graph, self.instance, hash_input) as loader:
-            return cast("ListCopy | None", loader.load_asset_value(key, resource_config=config))
+            return cast("ListCopy | None", loader.load_asset_value(node.key, resource_config=config))
 
     def _hash_table(self, node: Any, table: Table, media_type: str) -> MeasuredVersion | None:
-        """Hash a declared table, or return `None` if an IO manager stores the list instead."""
+        """Hash a declared table, or return `None` if it doesn't exist or an IO manager stores the list instead."""
         from comity.steps.engines.contents import measure_for_verification
         from comity.steps.engines.reading import is_table_media_type
 
@@ -128,6 +155,9 @@ class ProjectLists:
         ):
             return None
         with declared.open_partition() as (target, _):
+            with target.engine.open_read_transaction(f"Cannot read {target}"):
+                if target.engine.find_table(target.name) is None:
+                    return None
             return measure_for_verification(target, {}, media_type)
 
 

@@ -391,3 +391,8 @@ def _get_key_or_time_window(partitions: dg.PartitionsDefinition[Any], key: str) 
         window = partitions.time_window_for_partition_key(key)
         return window.start, window.end
     return key
+
+
+def is_external_with_io_manager(node: Any) -> bool:
+    """Check whether a node of the asset graph is an external asset that specifies the IO manager that reads it."""
+    return bool(node.is_external) and node.io_manager_key != "io_manager"

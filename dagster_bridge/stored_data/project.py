@@ -21,6 +21,7 @@ from comity.dagster_bridge.introspection.asset_facts import (
     get_asset_id,
     get_asset_id_from_graph,
     get_subject_column,
+    is_external_with_io_manager,
     list_view_parents,
 )
 from comity.dagster_bridge.introspection.column_facts import (
@@ -52,6 +53,7 @@ from comity.node.client.stored_data_schemas import (
     WriteEvidence,
 )
 from comity.node.client.version_responses import SkippedAsset
+from comity.protocol.bodies.engine_media_types import is_engine_table
 from comity.protocol.serialization.identifiers import PRODUCTION
 from comity.steps.engines.table import Table
 from comity.steps.evidence.measurement import CodeMeasurement, measure_code
@@ -121,6 +123,7 @@ class DagsterProject(StoredProject):
                     has_location=DBT_ID in node.metadata or self._locations[name] is not None,
                     is_view=list_view_parents(graph, key) is not None,
                     is_incremental=may_retain_older_rows(node.metadata),
+                    declares_storage=self._locations[name] is not None or is_external_with_io_manager(node),
                 )
             )
         return assets
@@ -143,6 +146,9 @@ class DagsterProject(StoredProject):
             table = DeclaredTable(self.definitions, node, location, self.instance)
             location = self._locations[asset.name] = table if table.contains_asset_data() else None
             asset.has_location = DBT_ID in node.metadata or location is not None
+            # A step that isn't annotated with its return type shows only in its record that it writes the table.
+            if location is None and not is_engine_table(selected.record.media_type):
+                asset.declares_storage = False
         if isinstance(location, DeclaredTable):
             return EnginePartition.open(location, partition, selected.record, avoids_charges=is_inspection)
         if location is not None:
@@ -163,7 +169,7 @@ class DagsterProject(StoredProject):
             raise
         except Exception:
             # Most external assets aren't stored by the default IO manager, and are recorded without a hash.
-            if asset.is_external and not selected.record.digest:
+            if asset.is_external and not (selected.record.digest or selected.is_declared_list):
                 return StoredPartition()
             raise
 

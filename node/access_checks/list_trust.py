@@ -6,6 +6,7 @@ A step uses a list's latest record. It is refused if there is evidence that the 
 - A test wrote the list, or its last update got no permit, failed, or was rolled back.
 - The update of a table that the list is derived from has failed since the list was written.
 - The step's own run is about to write the list, or the step found a stored copy that differs from the record.
+- A step, an adoption, or an inspection found the list's declared location missing or unreadable.
 - The list was last imported with `comity export --list`, but this run of the command didn't import it.
 - The list seems to have been renamed in the code, but not in the policy.
 - The list is older than its `max_age`.
@@ -36,6 +37,7 @@ from comity.node.derived_state.assets import format_local_asset_name, resolve_as
 from comity.node.derived_state.filter_lists import (
     find_latest_list_records,
     get_filter_list_ids,
+    list_lists_in_use,
 )
 from comity.node.derived_state.list_limits import find_list_limits
 from comity.node.derived_state.list_settings import format_age
@@ -77,16 +79,33 @@ def require_trusted_lists(
     states = {resolve_asset_id(core, report.asset): report.state for report in reports}
     for asset in sorted(lists):
         for coalition, version in find_latest_list_records(core, asset, realm)[:1]:
-            if asset in states:
-                raise _build_report_error(coalition, version, states[asset])
+            # An import stores nothing, so its list needn't be at any location.
+            state = states.get(asset)
+            if state and not (state == "unreadable" and is_imported_list(coalition, version)):
+                raise _build_report_error(coalition, version, state)
             if error := _find_record_error(coalition, version):
                 raise error
             _require_no_failed_update(coalition, home, version)
             _require_not_renamed(coalition, home, version, is_defined=(defined or {}).get(asset))
             _require_right_id_column(coalition, home, version)
-            _require_no_notes(coalition, home, version)
+            _require_usable_ids(coalition, home, version)
             require_recent(coalition, home, version)
             require_no_loss(coalition, home, version)
+
+
+def is_imported_list(core: CoalitionCore, version: Version) -> bool:
+    """Check whether `comity export --list` recorded a version."""
+    return get_producing_run(core, version.body).orchestrator == LIST_IMPORT_ORCHESTRATOR
+
+
+def find_stored_lists(core: CoalitionCore, realm: str) -> set[str]:
+    """Return the IDs of the lists in use, except for those that were last imported with `comity export --list`."""
+    stored = set[str]()
+    for asset in list_lists_in_use(core):
+        records = find_latest_list_records(core, asset, realm)
+        if not records or not is_imported_list(*records[0]):
+            stored.add(asset)
+    return stored
 
 
 def require_governed_list(core: CoalitionCore, asset: str) -> None:
@@ -139,7 +158,7 @@ def require_lists_imported(
             message = f"The export is filtered with the list {name}, which has no recorded version."
             raise RequestRefusedError(STALE_LIST, message, 409, f"{advice}, or materialize the list first.")
         for coalition, version in records[:1]:
-            if get_producing_run(coalition, version.body).orchestrator == LIST_IMPORT_ORCHESTRATOR:
+            if is_imported_list(coalition, version):
                 message = (
                     f"The list {name} was last imported with --list, and this run doesn't import it, so it could send"
                     " people who have opted out since."
@@ -228,6 +247,11 @@ def _build_report_error(core: CoalitionCore, version: Version, state: str) -> Re
     name = format_local_asset_name(core, version.body.asset)
     if state == "pending":
         message, hint = explain_pending_list(name)
+    elif state == "unreadable":
+        message = (
+            f"The list {name} is missing or unreadable at its declared location, so its record may be stale."
+        )
+        hint = "Restore the list's file or table, or let this step read it, and run the step again."
     else:
         message = f"The stored list {name} differs from its record, so the record may be out of date."
         hint = _advise_refresh(core, version)
@@ -290,19 +314,26 @@ def _require_right_id_column(core: CoalitionCore, home: NodeDirectory, version: 
         raise RequestRefusedError(STALE_LIST, message, 409, hint)
 
 
-def _require_no_notes(core: CoalitionCore, home: NodeDirectory, version: Version) -> None:
-    """Refuse an opt-out list in which an ID is garbled or followed by a note, because that entry would match nobody."""
+def _require_usable_ids(core: CoalitionCore, home: NodeDirectory, version: Version) -> None:
+    """Refuse an opt-out list in which an ID is missing, garbled, or followed by a note, and so matches nobody."""
     header = read_index_header(home, version.body.subjects) if version.body.subjects else None
-    if header is not None and header.notes and version.body.asset in find_opt_out_lists(core):
+    if header is None or not (header.notes or header.blanks):
+        return
+    if version.body.asset not in find_opt_out_lists(core):
+        return
+    name = format_local_asset_name(core, version.body.asset)
+    if header.notes:
         message = (
-            f"Some IDs in the list {format_local_asset_name(core, version.body.asset)} come with a note, a separator,"
+            f"Some IDs in the list {name} come with a note, a separator,"
             " or another ID, as in `1021;by phone`, or have garbled characters, so they would match nobody."
         )
         hint = (
             f"Leave only one ID in each row of the column {header.column}, and save all rows in one encoding."
-            f" {_advise_refresh(core, version)}"
         )
-        raise RequestRefusedError(STALE_LIST, message, 409, hint)
+    else:
+        message = f"Some rows of the list {name} have no ID, so those people would not be removed."
+        hint = f"Fill in the column {header.column}, or remove the rows that are about nobody."
+    raise RequestRefusedError(STALE_LIST, message, 409, f"{hint} {_advise_refresh(core, version)}")
 
 
 def require_recent(core: CoalitionCore, home: NodeDirectory, version: Version) -> None:

@@ -8,6 +8,7 @@ from typing import Final
 
 from starlette.responses import Response
 
+from comity.node.access_checks.list_trust import find_stored_lists
 from comity.node.api.context import (
     NodeContextParam,
     build_json_response,
@@ -70,6 +71,7 @@ async def list_latest_records(at: NodeContextParam, body: LatestRecordsRequest) 
     await at.authorize_assets()
     await at.service.call(sync_audit_mode, at.core)
     realm = await at.service.call(predict_environment, at.core, body.credential, "")
+    lists = await at.service.call(find_stored_lists, at.core, realm)
 
     def is_in_scope(asset: str) -> bool:
         return at.is_asset_in_scope(asset, realm)
@@ -77,13 +79,11 @@ async def list_latest_records(at: NodeContextParam, body: LatestRecordsRequest) 
     def describe(name: PartitionName) -> LatestRecord:
         if not is_in_scope(name.asset):
             return LatestRecord("outside_of_token")
-        return describe_latest_record(
-            at.core,
-            resolve_asset_id(at.core, name.asset),
-            name.partition,
-            realm,
-            with_refusals=body.with_refusals,
+        asset = resolve_asset_id(at.core, name.asset)
+        record = describe_latest_record(
+            at.core, asset, name.partition, realm, with_refusals=body.with_refusals
         )
+        return replace(record, is_stored_list=True) if asset in lists and not record.excluded else record
 
     records = await run_generator_incrementally(at.service, _map_incrementally(describe, body.partitions))
     restores = await at.service.call(at.core.restore_state.read_restores)
@@ -120,7 +120,7 @@ async def find_relations(at: NodeContextParam, body: RelationsRequest) -> Respon
     response.roles.update(zip(body.defined, roles, strict=True))
     if body.defined:
         response.column_classes.extend(await at.service.call(_list_column_classes, at.core))
-        response.export_relations.update(await at.service.call(index.find_export_relations))
+        response = await at.service.call(index.add_project_history, response)
     targets = at.dependencies.config.production_targets
     if realm == PRODUCTION:
         response.production_targets.extend(targets)

@@ -51,6 +51,8 @@ class LatestRecord:
     """The content digest of a newer version that was rolled back, which the store may still contain."""
     limits_columns: bool = False
     """Whether its permit excluded any columns, which may then remain in a database table as empty placeholders."""
+    is_stored_list: bool = False
+    """Whether a rule filters with the asset, unless `comity export --list`, which stores nothing, last recorded it."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -137,6 +137,10 @@ class RelationBuild:
     """The relations that the step built earlier under the same permit, as in a loop over the targets of tenants."""
     hook_digests: list[str] = field(default_factory=list[str])
     """Set by the node: the table's content digests after the hooks of recent dbt commands, oldest first."""
+    parents: list[str] = field(default_factory=list[str])
+    """For an export, dbt's unique IDs for the nodes that its model reads."""
+    untraced_keys: str | None = None
+    """If the rows passed through code that Comity can't trace, the hex keys of the personal columns upstream."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,11 +182,12 @@ class ListReport:
     """What a step has seen that casts doubt on a filter list's record.
 
     `pending` means that the step's own run writes the list too, but hadn't recorded it in time. `differs` means that
-    the stored list doesn't match the record.
+    the stored list doesn't match the record. `unreadable` means that the location that the step's project declares for
+    the list is missing or can't be read.
     """
 
     asset: str
-    state: Literal["pending", "differs"]
+    state: Literal["pending", "differs", "unreadable"]
 
 
 InspectionStatus: TypeAlias = Literal["matches", "columns_match", "changed", "violates", "unreadable"]

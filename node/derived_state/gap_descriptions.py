@@ -22,7 +22,7 @@ _OVERWRITE_PHRASES: Final[dict[GapReason, str]] = {
     "lost_write": "was materialized after the node's backup, and the restored node has no record of that version",
     "unrecorded_write": "was overwritten by a step whose result could not be recorded",
     "hash_mismatch": "differs from its latest record, which predates a node restore or an unfinished build",
-    "failed_inspection": "differed from its record or from the policy when it was last inspected",
+    "failed_inspection": "was unreadable, or differed from its record or the policy, when it was last inspected",
     "view_source": "has changed since the view was recorded, or has no record",
 }
 
@@ -83,7 +83,7 @@ def describe_gap(core: CoalitionCore, version: Version, kind: GapReason) -> Reco
         )
     elif kind == "failed_inspection":
         message = f"{label} {_OVERWRITE_PHRASES[kind]}."
-        advice = f"Materialize {label} again. If the change was intended, run `comity adopt {quote_for_shell(name)}`."
+        advice = f"Materialize {label} again. If the stored data is right, run `comity adopt {quote_for_shell(name)}`."
         kind = "hash_mismatch"
     elif kind == "unfinished_start":
         message = f"A step started to write {label} after its latest record, and has recorded no result."

@@ -15,7 +15,7 @@ from comity.node.client.stored_data_schemas import EvidenceKind, InputEvidence, 
 if TYPE_CHECKING:
     from comity.steps.storage.store import Store
 
-ListState: TypeAlias = Literal["matches", "differs", "pending", "unknown"]
+ListState: TypeAlias = Literal["matches", "differs", "unreadable", "pending", "unknown"]
 """What a runner has found out about a filter list. Only `differs` and `pending` are reported to the node."""
 
 
@@ -50,7 +50,8 @@ class InputFacts:
         return evidence
 
     def build_list_reports(self) -> list[ListReport]:
-        pending = [ListReport(name, "pending") for name, state in self.lists.items() if state == "pending"]
-        return pending + [
-            ListReport(name, "differs") for name, state in self.lists.items() if state == "differs"
-        ]
+        reports = list[ListReport]()
+        for name, state in self.lists.items():
+            if state in ("pending", "differs", "unreadable"):
+                reports.append(ListReport(name, state))
+        return reports

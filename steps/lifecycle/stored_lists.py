@@ -48,6 +48,9 @@ class ListCopy:
     is_sealed: bool = False
 
 
+UNREADABLE_COPY: Final = ListCopy("", 0)
+"""A stand-in for a copy that is missing or unreadable, although the project declares where it is."""
+
 CopyFinder: TypeAlias = Callable[[], Iterable[ListCopy | None]]
 """A function that hashes a list's copies. `None` stands for data that isn't comparable with the record."""
 
@@ -120,10 +123,12 @@ class RecordedList:
             copy in differing and self._is_unrecorded(copy) for copy in find_copies() if copy
         ):
             self.match = None
-            return "differs"
+            return "unreadable" if differing == {UNREADABLE_COPY} else "differs"
         return "matches" if self.match else "unknown"
 
     def _is_unrecorded(self, copy: ListCopy) -> bool:
+        if copy == UNREADABLE_COPY:
+            return True
         for digest, size in filter(None, ((copy.digest, copy.size), copy.unfiltered)):
             if self._cited.actuation and self._verify(self._response.intent, digest, size).admitted:
                 self.match = copy

@@ -69,6 +69,8 @@ class _Adoption:
     outcomes: set[StepOutcome] = field(default_factory=set[StepOutcome])
     violations: list[InspectionResult] = field(default_factory=list[InspectionResult])
     """The partitions whose rows violate their permit, which the node displays as it would after an inspection."""
+    stale_lists: list[InspectionResult] = field(default_factory=list[InspectionResult])
+    """The filter lists that were skipped, and that aren't known to match their records."""
     not_adoptable: set[str] = field(default_factory=set[str])
     to_describe: set[str] = field(default_factory=set[str])
     """The assets that have a current record, unless another project wrote that version."""
@@ -79,6 +81,11 @@ class _Adoption:
         has_data = selected.asset.has_location or selected.problem or selected.stored.columns
         if has_data and not (selected.record.excluded or selected.is_missing):
             self.not_adoptable.add(selected.asset.name)
+        # A list that can't be adopted may have new entries, so steps must not keep using its old record.
+        if selected.is_declared_list:
+            self.not_adoptable.add(selected.asset.name)
+            if selected.record.actuation and selected not in self.unchanged:
+                self.stale_lists.append(selected.describe_stale_list(reason))
 
     def list_stored_partitions(self, governed: GovernedAssets | None) -> list[SelectedPartition]:
         """List the selected partitions that have data, except those of assets in audit mode."""
@@ -391,7 +398,7 @@ def adopt_project(project: StoredProject, say: Callable[[str], None]) -> Adoptio
                 adoption.skip(selected, str(exc))
     descriptions = map(project.read_description, sorted(adoption.to_describe))
     send_descriptions(project.client, filter(None, descriptions), project.records.realm)
-    project.records.report_inspections(adoption.violations)
+    project.records.report_inspections([*adoption.violations, *adoption.stale_lists])
     return adoption.finish_report()
 
 

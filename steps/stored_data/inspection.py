@@ -186,6 +186,8 @@ def _inspect_partition(selected: SelectedPartition, prediction: PermitPrediction
     if not selected.problem:
         with selected.catch_read_errors():
             return _compare_and_check(selected, prediction.permits.get(selected), result)
+    if selected.is_declared_list:
+        return selected.describe_stale_list(selected.problem)
     return replace(result, reason=selected.problem)
 
 

@@ -26,7 +26,7 @@ from comity.node.client.adoption_schemas import InspectionResult, LatestRecord, 
 from comity.node.client.connections import resolve_outage_wait
 from comity.node.client.descriptions import AssetDescription
 from comity.node.client.stored_data_client import StoredDataClient
-from comity.node.client.stored_data_schemas import PartitionName, WriteEvidence
+from comity.node.client.stored_data_schemas import InspectionStatus, PartitionName, WriteEvidence
 from comity.node.client.version_responses import SkippedAsset
 from comity.protocol.errors import ComityError
 from comity.steps.dbt.live_tables import LiveTables
@@ -79,6 +79,8 @@ class SelectedAsset:
         has_location: Whether it is a dbt node, or declares where it stores its data.
         is_view: Whether it is a dbt view.
         is_incremental: Whether it is a dbt model that may retain rows from earlier runs.
+        declares_storage: Whether it is a Dagster asset that declares a file or table, or an external asset that
+            specifies its IO manager.
     """
 
     name: str
@@ -90,6 +92,7 @@ class SelectedAsset:
     has_location: bool
     is_view: bool
     is_incremental: bool
+    declares_storage: bool = False
 
 
 @dataclass(eq=False)
@@ -115,6 +118,18 @@ class SelectedPartition:
     @property
     def name(self) -> PartitionName:
         return PartitionName(self.asset.name, self.partition)
+
+    @property
+    def is_declared_list(self) -> bool:
+        """Whether this is a filter list whose location the project declares, so that its data must be there."""
+        return self.record.is_stored_list and self.asset.declares_storage
+
+    def describe_stale_list(self, reason: str) -> InspectionResult:
+        """Return the inspection result after which the node no longer trusts this list's record."""
+        status: InspectionStatus = "changed" if self.stored.is_comparable(self.record) else "unreadable"
+        return InspectionResult(
+            self.asset.name, status, self.partition, self.record.actuation, reason, is_overwritten=True
+        )
 
     def is_upload(self, permitted: PermittedOutput) -> bool:
         """Check whether the asset is a step that only sends closed exports somewhere, and stores no table."""

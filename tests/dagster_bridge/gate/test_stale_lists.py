@@ -1,10 +1,11 @@
-"""Tests that a Dagster step is refused if its filter list is pending in the run, or differs from its record."""
+"""Tests that a Dagster step is refused if its filter list is pending in the run, has changed, or can't be read."""
 
 import dagster as dg
 import pandas as pd
 import pytest
 
 from comity.dagster_bridge.gate import stored_lists
+from command_line import run_comity
 from dagster_runs import get_step_failure
 from stored_projects import COMITY_STORES, PATH_STORES, list_available_stores, open_project
 
@@ -13,6 +14,7 @@ SUBJECT = {"comity/subject": "id"}
 POLICY = {"export": 'outgoing\nkeep = ["id"]\nwithout_listed = { id = "optouts" }'}
 PENDING = "also writes the list optouts"
 DIFFERS = "list optouts differs from its record"
+UNREADABLE = "list optouts is missing or unreadable"
 
 
 def build_table(*ids):
@@ -186,7 +188,7 @@ def test_upload_is_refused_after_a_list_is_delivered_without_an_adoption(project
     build_table(1, 2).to_csv(path, index=False)
     assert "comity adopt optouts" in get_refusal(project.run("upload"), "upload")
     path.unlink()
-    assert project.run("upload").success
+    assert UNREADABLE in get_refusal(project.run("upload"), "upload")
 
 
 def test_export_is_refused_if_the_delivered_list_can_no_longer_be_parsed(project):
@@ -210,3 +212,83 @@ def test_list_that_was_recorded_in_another_kind_of_store_is_not_compared(project
     write_list(project, 1, 2, store="files")
     project.assets["optouts"].store = "pickle"
     assert export_ids(project) == [3]
+
+
+def break_list(project, fault):
+    """Record a list, damage its declared location, and return a function that repairs the location."""
+    if fault in ("table", "database", "manager"):
+        if fault == "manager":
+            project.add("optouts", build_table(1), "pandas")
+            project.write_outside("optouts")
+            del project.assets["optouts"]
+            project.extra.append(
+                lambda: dg.AssetSpec("optouts", metadata=SUBJECT).with_io_manager_key("pandas")
+            )
+            assert project.adopt("optouts") == {"optouts": "adopted"}
+        else:
+            write_list(project, 1, store="table")
+        store, schema = ("pandas", "public") if fault == "manager" else ("table", "main")
+        if fault != "database":
+            project.execute_sql(store, f"alter table {schema}.optouts rename to moved")
+            return lambda: project.execute_sql(store, f"alter table {schema}.moved rename to optouts")
+        path = project.data / "table_store.duckdb"
+    else:
+        path = project.add_external("optouts", build_table(1), metadata=SUBJECT)
+        if fault == "function":
+            project.assets["optouts"].options["metadata"] = SUBJECT | {"comity/data": lambda: str(path)}
+        assert project.adopt("optouts") == {"optouts": "adopted"}
+    moved = path.rename(path.with_name("moved"))
+    if fault == "link_loop":
+        path.symlink_to(path)
+    elif fault == "id_column":
+        path.write_text("person\n1\n2\n")
+    return lambda: moved.replace(path)
+
+
+FAULTS = ["file", "link_loop", "function", "id_column", "table", "database", "manager"]
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_export_is_refused_until_the_declared_list_can_be_read(project, fault):
+    repair = break_list(project, fault)
+    get_refusal(project.run("export"))
+    repair()
+    assert export_ids(project) == [2, 3]
+
+
+@pytest.mark.parametrize("command", ["adopt", "inspect"])
+@pytest.mark.parametrize("fault", FAULTS)
+def test_list_that_a_command_cannot_read_is_distrusted_until_it_is_adopted(project, fault, command):
+    repair = break_list(project, fault)
+    project.call(command, "optouts", status=1)
+
+    # A project that doesn't define the list has only the node's evidence.
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(project, "assets", {"export": project.assets["export"]})
+        patch.setattr(project, "extra", [])
+        assert "comity adopt optouts" in get_refusal(project.run("export"))
+    repair()
+    project.call("adopt", "optouts", status=0)
+    assert export_ids(project) == [2, 3]
+
+
+def test_first_adoption_fails_only_if_the_missing_file_is_a_list(project):
+    for name, status in (("optouts", 1), ("visits", 0)):
+        project.add_external(name, build_table(1), metadata=SUBJECT).unlink()
+        project.call("adopt", name, status=status)
+
+
+@pytest.mark.parametrize("source", ["import", "other_project"])
+def test_list_that_this_project_does_not_store_stays_trusted(project, source):
+    if source == "import":
+        path = project.add_external("optouts", build_table(1), metadata=SUBJECT)
+        options = ("--list", f"optouts={path}", "--id-column", "id", "--home", project.node.home)
+        run_comity("export", "export", "--from", path, "--to", project.folder / "out.csv", *options)
+        path.unlink()
+    else:
+        write_list(project, 1)
+        project.get_path("optouts").unlink()
+        del project.assets["optouts"]
+        project.extra.append(lambda: dg.AssetSpec("optouts"))
+    project.call("adopt", "optouts", status=0)
+    assert export_ids(project) == [2, 3]
