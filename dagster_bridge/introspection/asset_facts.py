@@ -18,6 +18,7 @@ from comity.dagster_bridge.introspection.column_facts import (
     build_column_annotations,
     get_schema_columns,
     hash_dbt_model_code,
+    list_function_source_keys,
     may_retain_older_rows,
 )
 from comity.dagster_bridge.introspection.internals import StepExecutionContext, partition_loading_context
@@ -108,9 +109,14 @@ def find_input_keys(graph: AssetGraph, keys: Collection[dg.AssetKey]) -> set[dg.
     Parents that the same step materializes are excluded, except for an asset that depends on its own earlier
     partitions.
     """
-    return {
+    parents = {
         parent for key in keys for parent in graph.get(key).parent_keys if parent not in keys or parent == key
     }
+    for key in keys:
+        parents.update(
+            source for source in list_function_source_keys(graph.get(key).metadata) if source not in keys
+        )
+    return parents
 
 
 def is_virtual(graph: AssetGraph, key: dg.AssetKey) -> bool:
@@ -214,7 +220,7 @@ def iter_output_specs(
         internal_parents = {parent for parent in node.parent_keys if parent in keys and parent != key}
         # `None` means all of the step's inputs.
         input_keys = (
-            set(node.parent_keys)
+            {*node.parent_keys, *list_function_source_keys(metadata)}
             if DBT_ID in metadata
             else external_parents | internal_parents
             if internal_parents

@@ -56,7 +56,8 @@ _NO_TABLE: Final = (
     " `comity/data` metadata"
 )
 _HOOK_REASON: Final = (
-    "dbt hooks wrote to the table after its record. It matches the unsigned hash from after those hooks."
+    "dbt hooks wrote to the table after its record, and nothing else has. Steps and exports that verify its content"
+    " refuse it. If they need it, move the statement into the model's own post_hook, and rebuild the model."
 )
 _SEVERITY: Final = list(INSPECTION_LABELS)
 
@@ -289,7 +290,7 @@ def _compare_with_record(selected: SelectedPartition, *, is_hook_write: bool) ->
     if stored.unreadable_reason:
         return "unreadable", stored.unreadable_reason
     if is_hook_write:
-        return "matches", _HOOK_REASON
+        return "columns_match", _HOOK_REASON
     if stored.matches(record):
         return "columns_match" if stored.content.seal else "matches", ""
     if not stored.is_readable and not stored.content.seal:
