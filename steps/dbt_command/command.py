@@ -35,6 +35,8 @@ UNCHANGED_COMMANDS: Final = (
 
 _ADDITIONAL_APIS: Final = {
     "dbt.config.profile": ("read_profile(profiles_dir)",),
+    "dbt.graph.graph": ("Graph.get_subset_graph",),
+    "dbt.graph.queue": ("GraphQueue.get_selected_nodes",),
     "dbt.parser.manifest": ("ManifestLoader.load(self)",),
     "dbt.task.run": ("RunTask.get_hooks_by_type", "RunTask.create_schemas"),
     "dbt.task.runnable": (
@@ -138,6 +140,7 @@ class _CommandHooks:
                 else:
                     require_development_target(task, deferral, options)
                     adopt_deferred_inputs(task, deferral, options)
+                    task.load_seeds_before_their_sources()
                     self._run = GovernedRun(task, options)
                     self._run.begin(self._code[-1], stack)
             except ConfigError as exc:
