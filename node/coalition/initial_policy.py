@@ -33,8 +33,11 @@ from comity.node.client.problems import format_truncated_list
 from comity.node.coalition.entry_settings import BASE_RULES, PERSONAL_RULE
 from comity.node.coalition.personal_column_names import (
     COMMON_PERSONAL_NAMES,
+    VALUE_COLUMN,
     detect_personal_columns,
+    detect_table_pii_kind,
     is_ambiguous_name,
+    is_generic_name,
     is_person_table,
 )
 from comity.node.coalition.policy_templates import AGENT_RULE, TAXONOMY_TEMPLATE
@@ -316,7 +319,7 @@ class AssetProposal:
                 ' "outgoing".'
             )
         if self.local_names:
-            yield "Its rows seem to be people, so these columns are personal here and in downstream assets."
+            yield "Its rows seem to describe people, so these columns are personal here and in downstream assets."
         if self.is_closed and not self.export_reason:
             return
         for column, content in self.personal.items():
@@ -400,14 +403,18 @@ def _assign_local_names(proposals: Sequence[AssetProposal]) -> Iterator[AssetPro
     )
     # Column classes are case-insensitive.
     ambiguous = {name.lower() for name in mentioned if is_ambiguous_name(name)}
+    # A table such as `phone_number` needs a class even if every model selects `*`.
+    generic = {VALUE_COLUMN} | {name.lower() for name in mentioned if is_generic_name(name)}
     for proposal in proposals:
         table = proposal.table
-        names = set(filter(is_ambiguous_name, proposal.personal))
+        names = {name for name in proposal.personal if is_ambiguous_name(name) or is_generic_name(name)}
         sources = set(table.parents) - written
         if written.isdisjoint(table.parents) and not proposal.has_known_columns:
             sources.add(table.asset)
         if any(map(is_person_table, sources)):
             names |= ambiguous.difference(map(str.lower, names))
+        if any(map(detect_table_pii_kind, sources)):
+            names |= generic.difference(map(str.lower, names))
         # Without column lineage, an open policy relies on the names that it lists for all exports.
         yield (
             replace(proposal, local_names=tuple(sorted(names)))

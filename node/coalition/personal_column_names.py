@@ -2,7 +2,8 @@
 
 `comity init` proposes rules based on these guesses. People review the proposals, so avoiding false positives matters
 more than finding every column. A name must therefore end with an unambiguous word (`contact_email` matches, but
-`emails_sent` does not). Ambiguous words such as `name` or `address` match only in a table whose rows are people.
+`emails_sent` does not). Ambiguous words such as `name` or `address` match only in a table whose rows are people,
+and `value` only in a table that is itself named after PII, such as `phone_number`.
 """
 
 from __future__ import annotations
@@ -115,6 +116,9 @@ _RELATED_PERSON_NAME: Final = re.compile(f"({_PERSON_ROLES}|billing|shipping) .*
 """Matches the name of a person whom a row only refers to. Next to `customer_name`, `name` is something else's."""
 _TABLE_SUFFIXES: Final = frozenset(("base", "data", "history", "raw", "snapshot", "tmp"))
 """Words that may follow the subject of a table, such as `tmp` in `stg_user_tmp`."""
+VALUE_COLUMN: Final = "value"
+_GENERIC_COLUMNS: Final = frozenset((VALUE_COLUMN, "number", "address"))
+"""The names of the column that contains the PII in a table such as `phone_number` or `email_addresses`."""
 
 COMMON_PERSONAL_NAMES: Final = """
     email e_mail email_address e_mail_address emailaddress mail_address e_mail_adresse
@@ -149,6 +153,8 @@ def detect_personal_columns(table: str, columns: Iterable[str]) -> dict[str, str
         elif all(map(_RELATED_PERSON_NAME.fullmatch, indicators)):
             del patterns["a person's name"]
     kinds |= {column: kinds[column] or _detect_pii_kind(parts, patterns) for column, parts in words.items()}
+    if table_kind := detect_table_pii_kind(table):
+        kinds |= {column: table_kind for column in words if is_generic_name(column)}
     return {column: kind for column, kind in kinds.items() if kind}
 
 
@@ -165,10 +171,34 @@ def guess_special_category(column: str) -> str:
 
 def is_person_table(table: str) -> bool:
     """Check whether a table's name suggests that each row is a person, as `stg_users` and `contact_history` do."""
+    words = _split_table_subject(table)
+    return bool(words and _PERSON_TABLE_NAME.fullmatch(words[-1]))
+
+
+def detect_table_pii_kind(table: str) -> str:
+    """Return the kind of PII that a table is named after, as `stg_phone_numbers` is, or `""`."""
+    words = _split_table_subject(table)
+    # In `revenue_by_email`, the value is the revenue.
+    if "by" in words or "per" in words:
+        return ""
+    subject = " ".join(words)
+    for singular in (subject, subject.removesuffix("s"), subject.removesuffix("es")):
+        if kind := _detect_pii_kind(singular.split(), _PATTERNS):
+            return kind
+    return ""
+
+
+def is_generic_name(column: str) -> bool:
+    """Check whether a column name, such as `value`, takes its meaning from the name of its table."""
+    return column.lower() in _GENERIC_COLUMNS
+
+
+def _split_table_subject(table: str) -> list[str]:
+    """Return the words of a table's name, without its schema and the suffixes that only describe its layer."""
     words = _split_into_words(split_asset_name(table)[-1])
     while words and words[-1] in _TABLE_SUFFIXES:
         words.pop()
-    return bool(words and _PERSON_TABLE_NAME.fullmatch(words[-1]))
+    return words
 
 
 def is_ambiguous_name(column: str) -> bool:

@@ -27,7 +27,7 @@ def propose_entries(
     write_missing_policy_files(folder, files)
     policy = read_policy(folder / "policy.toml").policy
     entries = {table.asset: policy.find_entry(f"t.example/{table.asset}") for table in tables}
-    assert "name" not in {column.name for column in policy.column_classes}
+    assert {"name", "value"}.isdisjoint(column.name for column in policy.column_classes)
     return {name: entry for name, entry in entries.items() if entry is not None}
 
 
@@ -46,6 +46,23 @@ def test_name_is_personal_only_in_tables_of_people(tmp_path: Path, *, is_closed:
     classified = {name for name, entry in entries.items() if "name" in {c.name for c in entry.column_classes}}
     assert classified == {"stg_user_tmp", "stg_user", "stg_agents"}
     assert entries["stg_user"].data_class == (UNREVIEWED if is_closed else "internal")
+
+
+@pytest.mark.parametrize("is_closed", [True, False])
+def test_value_is_personal_only_in_tables_named_after_pii(tmp_path: Path, *, is_closed: bool) -> None:
+    tables = [
+        build_model("stg_reach_tmp", "crm/phone_number"),
+        build_model("stg_email_addresses", "stg_reach_tmp", "id value"),
+        build_model("revenue_by_email", "stg_settings", "id value"),
+        build_model("stg_settings", "crm/settings", "id value"),
+    ]
+
+    entries = propose_entries(tmp_path, tables, is_closed=is_closed)
+
+    classified = {
+        name for name, entry in entries.items() if "value" in {c.name for c in entry.column_classes}
+    }
+    assert classified == {"stg_reach_tmp", "stg_email_addresses"}
 
 
 def test_export_of_people_keeps_its_classes_among_many_exports(tmp_path: Path) -> None:
