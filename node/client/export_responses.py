@@ -26,7 +26,7 @@ class ExportColumn:
     is_personal: bool = False
     sources: list[str] = field(default_factory=list[str])
     """The input columns that it is derived from, as `asset.column`. The suffix ` (assumed)` means that no record
-    lists the input's columns.
+    lists the input's columns. If that is true of several inputs, `asset` is a description such as `(a or b)`.
     """
     has_stopped: bool = False
     """Whether this column blocked the last run. Its profile may be older than that run."""

@@ -51,6 +51,8 @@ from comity.protocol.serialization.verified import VerifiedRecord
 
 _RECENT_VERSIONS_MAX: Final = 32
 """The number of an asset's versions that are searched for a partner's reads, which can lag behind the writes."""
+_CANDIDATES_MAX: Final = 3
+"""The number of inputs up to which a column's possible sources are listed, so that they fit in a table's cell."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -291,10 +293,19 @@ def _iter_export_columns(
         if not source_names and name in traced:
             for source, assets in traced[name].inputs.items():
                 source_names += [f"{asset}.{source}" for asset in assets]
-        if not source_names:
+        if not source_names and unlisted:
             assumed = [source for source in note.sources.get(name, ()) if source != ALL_COLUMNS] or [name]
-            source_names = [f"{asset}.{source} (assumed)" for asset in unlisted for source in assumed]
+            source_names = [f"{_describe_candidates(unlisted)}.{source} (assumed)" for source in assumed]
         yield ExportColumn(name, state, shapes.get(name), is_personal, source_names, name in note.personal)
+
+
+def _describe_candidates(inputs: Sequence[str]) -> str:
+    """Describe the inputs that may have a column, without claiming that each of them has it."""
+    if len(inputs) == 1:
+        return inputs[0]
+    if len(inputs) > _CANDIDATES_MAX:
+        return f"(one of {len(inputs)} inputs)"
+    return f"({' or '.join(inputs)})"
 
 
 def _predict_inherited_columns(core: CoalitionCore, note: ReturnedColumns) -> set[str]:

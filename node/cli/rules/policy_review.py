@@ -82,6 +82,8 @@ _SETTINGS_BY_STATE: Final = {"kept": "plain", "kept_personal": "keep_personal"}
 _NOT_RUN_REASON: Final = "run the export once so that its values can be inspected"
 _TABLE_ROWS_MAX: Final = 40
 """The number of undecided columns up to which each gets its own row, which is about one screen."""
+_TABLE_WIDTH_MAX: Final = 160
+"""The width at which cells wrap even in a CI log. It fits the longest values and suggestion beside short names."""
 _GROUP_WIDTH: Final = 100
 _ACTION_PROMPT: Final = (
     f"Press Enter to accept, type an action ({', '.join(_DECISIONS)}) followed by column names, or type skip"
@@ -665,7 +667,9 @@ def _print_export_review(out: Console, review: _ExportReview) -> None:
         if review.export.is_unseen
         else "The asset's columns are not known yet. Run it once first."
     )
-    print_table(out, ("COLUMN", "SOURCES", "VALUES", "SUGGESTION"), rows, empty_message)
+    print_table(
+        out, ("COLUMN", "SOURCES", "VALUES", "SUGGESTION"), rows, empty_message, width_max=_TABLE_WIDTH_MAX
+    )
 
 
 def _print_column_groups(out: Console, columns: list[_UndecidedColumn]) -> None:

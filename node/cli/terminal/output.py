@@ -87,7 +87,12 @@ def print_warnings(warnings: Sequence[str], *, strict: bool) -> None:
 
 
 def print_table(
-    out: Console, columns: Sequence[str], rows: Iterable[Sequence[object]], empty_message: str
+    out: Console,
+    columns: Sequence[str],
+    rows: Iterable[Sequence[object]],
+    empty_message: str,
+    *,
+    width_max: int = NON_TERMINAL_WIDTH,
 ) -> None:
     """Print a table with column headings, or print `empty_message` if there are no rows."""
     from comity.node.cli.terminal.table_layout import format_table
@@ -96,7 +101,7 @@ def print_table(
     if not cells:
         out.print(empty_message)
         return
-    for line in format_table([columns, *cells], out.width):
+    for line in format_table([columns, *cells], min(out.width, width_max)):
         out.print(invocation.VerbatimText(line))
 
 

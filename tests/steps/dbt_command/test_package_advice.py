@@ -67,6 +67,27 @@ def test_review_of_wide_export_in_audit_mode_shows_sources_and_classes(shop):
 
 
 @pytest.mark.slow
+def test_review_of_join_in_audit_mode_lists_one_source_in_a_narrow_table(shop):
+    shop.start(policy=POLICY)
+    left = "customers_of_" + "every_region_" * 4
+    right = "orders_of_" + "every_region_" * 4
+    shop.write(
+        **{left: "select 1 as id, 'annual' as plan", right: "select 1 as buyer"},
+        wide=f"select c.* from {{{{ ref('{left}') }}}} c join {{{{ ref('{right}') }}}} on id = buyer",
+    )
+    (shop.folder / "review.toml").write_text(POLICY.replace('rules = "', '# rules = "'))
+    shop.node.comity("audit-mode", "start", "*/**")
+    shop.dbt("build", "--select", "+wide").expect(0)
+    command = ("policy", "review", "--check", "--policy", shop.folder / "review.toml")
+
+    (export,) = shop.node.comity(*command, status=1)["undecided"]
+
+    assert [column["sources"] for column in export["columns"]] == [[f"({left} or {right}).plan (assumed)"]]
+    lines = shop.node.run_for_output(*command, status=1).splitlines()
+    assert max(len(line) for line in lines if line.startswith(("COLUMN", "plan"))) <= 160
+
+
+@pytest.mark.slow
 def test_too_many_outputs_are_refused_and_audit_mode_predicts_it(shop):
     shop.start(policy=POLICY)
     names = [f"model_{number}" for number in range(PARTITION_GROUPS_MAX + 2)]
