@@ -17,6 +17,7 @@ CLASS_TAG: Final = "comity/data_class"
 DBT_ID: Final = "dagster_dbt/unique_id"
 """The metadata key under which `dagster-dbt` stores the ID of an asset's model, seed, snapshot, or source."""
 DBT_MANIFEST: Final = "dagster_dbt/manifest"
+DBT_TRANSLATOR: Final = "dagster_dbt/dagster_dbt_translator"
 _DBT_CLOUD_PROJECT: Final = "dagster_dbt/cloud_project_id"
 """Marks a model that dbt Cloud builds. Comity never sees its compiled SQL, so only the forecast gives it classes."""
 
@@ -36,6 +37,17 @@ def may_retain_older_rows(metadata: Mapping[str, Any]) -> bool:
     from comity.libraries.sql_tracing.dbt_manifest import may_retain_older_rows
 
     return may_retain_older_rows(manifest, str(metadata[DBT_ID]))
+
+
+def list_function_source_keys(metadata: Mapping[str, Any]) -> list[dg.AssetKey]:
+    """Return the sources that a dbt model reads in user-defined functions. Dagster's asset graph omits them."""
+    manifest = getattr(metadata.get(DBT_MANIFEST), "manifest", None)
+    if manifest is None or DBT_ID not in metadata or DBT_TRANSLATOR not in metadata:
+        return []
+    from comity.libraries.sql_tracing.dbt_manifest import list_function_sources
+
+    sources = list_function_sources(manifest, str(metadata[DBT_ID]))
+    return [metadata[DBT_TRANSLATOR].get_asset_spec(manifest, source, None).key for source in sources]
 
 
 def is_traced_from_sql(metadata: Mapping[str, Any]) -> bool:

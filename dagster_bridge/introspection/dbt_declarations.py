@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any
 
 import dagster as dg
 
-from comity.dagster_bridge.introspection.column_facts import DBT_ID
+from comity.dagster_bridge.introspection.column_facts import DBT_ID, DBT_TRANSLATOR
 from comity.dagster_bridge.introspection.export_detection import get_dbt_manifest
 from comity.libraries.sql_tracing.dbt_declaration_schemas import DbtDeclaration
 from comity.libraries.sql_tracing.dbt_declarations import read_dbt_declarations
 from comity.libraries.sql_tracing.dbt_manifest import compute_default_asset_name
 from comity.protocol.serialization.name_escaping import escape_asset_name
-
-_TRANSLATOR: Final = "dagster_dbt/dagster_dbt_translator"
 
 
 def read_asset_declarations(assets: dg.AssetsDefinition) -> list[DbtDeclaration]:
@@ -22,7 +20,7 @@ def read_asset_declarations(assets: dg.AssetsDefinition) -> list[DbtDeclaration]
     if metadata is None:
         return []
     manifest = get_dbt_manifest(metadata)
-    translator = metadata.get(_TRANSLATOR)
+    translator = metadata.get(DBT_TRANSLATOR)
     keys = {spec.metadata.get(DBT_ID): spec.key for spec in assets.specs}
 
     def compute_name(node: Any) -> str:

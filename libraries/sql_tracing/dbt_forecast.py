@@ -36,7 +36,7 @@ _STRING_LITERAL: Final = re.compile(r"""'[^']*'|"[^"]*\"""")
 
 def replace_jinja(code: str) -> str:
     """Return a model's code as plain SQL, with placeholders for its macros and generated names."""
-    plain = _BLOCK.sub(" ", _replace_references(code))
+    plain = _BLOCK.sub(" ", replace_references(code))
     return _MACRO.sub(
         _format_macro_placeholder,
         _NAME.sub(lambda match: f"{match[1]}{UNNAMED_PREFIX}{match.start()}x", plain),
@@ -45,10 +45,11 @@ def replace_jinja(code: str) -> str:
 
 def has_generated_sql(code: str) -> bool:
     """Check whether a model's code has macros or loops, whose output can't be predicted."""
-    return replace_jinja(code) != _replace_references(code)
+    return replace_jinja(code) != replace_references(code)
 
 
-def _replace_references(code: str) -> str:
+def replace_references(code: str) -> str:
+    """Replace each `ref`, `source`, and `this` with a placeholder table, and remove the Jinja that has no output."""
     return _TABLE.sub(_format_table_placeholder, _NO_OUTPUT_JINJA.sub(" ", code))
 
 
@@ -65,7 +66,7 @@ def predict_column_sources(
         is_checked: Whether the compiled SQL will be checked. If not, doubtful sources are kept.
     """
     if not has_generated_sql(code):
-        return _trace_plain_sql(_replace_references(code), dialect, with_tables=with_tables)
+        return _trace_plain_sql(replace_references(code), dialect, with_tables=with_tables)
     trace = partial(trace_column_sources, dialect=dialect, with_tables=with_tables, omits_doubtful=is_checked)
     if not is_checked and (every_branch := trace(replace_jinja(code))).is_parsed:
         return every_branch
@@ -77,6 +78,12 @@ def predict_column_sources(
             sources = trace(replace_unparsable_queries(sql, dialect))
         is_exact = False
     return replace(sources, complete=sources.complete and is_exact)
+
+
+def has_unknown_sources(code: str, dialect: str) -> bool:
+    """Check whether a model has a column that may derive from any input column, as in SQL that can't be parsed."""
+    forecast = predict_column_sources(code, dialect, with_tables=True, is_checked=True)
+    return any(ALL_COLUMNS in sources for _, sources in forecast.columns)
 
 
 def _trace_plain_sql(sql: str, dialect: str, *, with_tables: bool) -> SqlSources:

@@ -133,6 +133,9 @@ def list_dbt_tables(manifest: object) -> list[DbtTable]:
     try:
         parsed_manifest = msgspec.convert(manifest, _Manifest)
         nodes = parsed_manifest.nodes | parsed_manifest.sources | (parsed_manifest.functions or {})
+        for key in parsed_manifest.functions or ():
+            parents = _DependsOn(tuple(_list_function_inputs(cast("Mapping[str, Any]", manifest), key)))
+            nodes[key] = msgspec.structs.replace(nodes[key], depends_on=parents)
         keys = {unique_id: _compute_asset_key(node) for unique_id, node in nodes.items() if node.is_table}
     except msgspec.ValidationError as exc:
         raise ConfigError(f"Invalid dbt manifest: {exc}") from exc
@@ -353,11 +356,41 @@ def find_dbt_ancestors(manifest: Mapping[str, Any], parents: Sequence[str]) -> s
     pending = list(parents)
     while pending:
         unique_id = pending.pop()
-        section: Any = manifest.get("functions" if unique_id.startswith("function.") else "nodes") or {}
-        more = set(section.get(unique_id, {}).get("depends_on", {}).get("nodes", ())) - ancestors
+        if unique_id.startswith("function."):
+            direct = _list_function_inputs(manifest, unique_id)
+        else:
+            direct = manifest.get("nodes", {}).get(unique_id, {}).get("depends_on", {}).get("nodes", ())
+        more = set(direct) - ancestors
         ancestors |= more
         pending += more
     return ancestors
+
+
+def _list_function_inputs(manifest: Mapping[str, Any], unique_id: str) -> list[str]:
+    """Return the IDs of the nodes that a user-defined function reads. dbt omits its sources from `depends_on`."""
+    functions: Any = manifest.get("functions") or {}
+    function = functions.get(unique_id, {})
+    inputs: list[str] = list(function.get("depends_on", {}).get("nodes", ()))
+    for source, table in function.get("sources", ()):
+        found = [key for key in manifest["sources"] if key.endswith(f".{source}.{table}")]
+        # Several packages can define the same source.
+        own = f"source.{function.get('package_name')}.{source}.{table}"
+        inputs += [own] if own in found else found
+    return list(dict.fromkeys(inputs))
+
+
+def list_function_sources(manifest: Mapping[str, Any], unique_id: str) -> list[str]:
+    """Return the IDs of the sources that a model reads in its user-defined functions."""
+    if not manifest.get("functions") or unique_id not in manifest["nodes"]:
+        return []
+    included, _ = _walk_ephemeral_models(manifest, unique_id)
+    queue: list[str] = []
+    for key in included:
+        parents = manifest["nodes"][key].get("depends_on", {}).get("nodes", ())
+        queue += (parent for parent in parents if parent.startswith("function."))
+    for key in queue:
+        queue += set(_list_function_inputs(manifest, key)).difference(queue)
+    return sorted(set(queue).intersection(manifest["sources"]))
 
 
 def may_retain_older_rows(manifest: Mapping[str, Any], unique_id: str) -> bool:

@@ -135,7 +135,7 @@ class RelationsResponse:
     with_exact_entry: list[str] = field(default_factory=list[str])
     """The outputs that have a policy entry without a wildcard."""
     with_record: list[str] = field(default_factory=list[str])
-    """The outputs that have been recorded before."""
+    """The outputs that have been recorded before. It may also list such `defined` assets."""
     inputs: list[InputRelation] = field(default_factory=list[InputRelation])
     """The requested inputs that have a record."""
     is_active_preview: bool = False
@@ -146,3 +146,11 @@ class RelationsResponse:
     """If the request has `defined` assets, the column classes that the active policies assign or refer to."""
     export_relations: dict[str, list[Relation]] = field(default_factory=dict[str, list[Relation]])
     """If the request has `defined` assets, where the current exports were built, keyed by dbt's unique ID."""
+    export_writes: list[RelationWrite] = field(default_factory=list[RelationWrite])
+    """The builds into those relations."""
+    personal_keys: str = ""
+    """The hex keys of the column names and patterns that the policies make personal in those `defined` assets that are
+    exports.
+    """
+    untraced_keys: dict[str, str] = field(default_factory=dict[str, str])
+    """If the request has `defined` assets, the `untraced_keys` of the builds that have any, by dbt's unique ID."""

@@ -21,8 +21,9 @@ from comity.node.client.adoption_schemas import (
 )
 from comity.node.client.stored_data_schemas import EXPORT_PROTECTION, RelationBuild
 from comity.node.core.core import CoalitionCore
+from comity.node.derived_state.relations import find_version_relation
 from comity.node.derived_state.replaced_versions import ReplacedVersion, describe_record
-from comity.node.derived_state.versions import list_records_across_coalitions
+from comity.node.derived_state.versions import Version, list_records_across_coalitions
 from comity.node.store.state_rows import RelationRow
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.serialization.name_escaping import AssetName, unescape_column_name
@@ -45,6 +46,15 @@ def save_hook_writes(
         if recorded and not build.protections and write.before in (recorded, *build.hook_digests):
             build = replace(build, hook_digests=[*build.hook_digests, write.after][-HOOK_DIGESTS_MAX:])
             state.save(msgspec.structs.replace(row, build=msgspec.json.encode(build)))
+
+
+def is_hook_digest(core: CoalitionCore, version: Version, digest: str) -> bool:
+    """Check whether `digest` is what dbt's hooks have made of the table of a partition's latest version."""
+    relation = find_version_relation(core, version)
+    row = (
+        core.coalitions.node_state.find(RelationRow, version.header.realm, relation.key) if relation else None
+    )
+    return row is not None and digest in msgspec.json.decode(row.build, type=RelationBuild).hook_digests
 
 
 def collect_known_relations(

@@ -9,12 +9,13 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from functools import cached_property
 
 import msgspec
 
 from comity.attestation.evaluation.claims import find_permitted_partition
-from comity.attestation.evaluation.inherited_classes import get_column_labels
+from comity.attestation.evaluation.inherited_classes import get_column_labels, get_policy_column_classes
 from comity.node.client.relation_schemas import (
     EarlierBuild,
     ExportRole,
@@ -37,7 +38,7 @@ from comity.node.derived_state.stricter_rules import find_outdated_columns
 from comity.node.derived_state.versions import Version, list_records_across_coalitions
 from comity.node.store.state_rows import DatasetRow, RelationRow, VersionRelationRow
 from comity.protocol.bodies.execution import Intent, MaterializationRecord
-from comity.protocol.decision_inputs.column_classes import PLAIN
+from comity.protocol.decision_inputs.column_classes import PERSONAL, PLAIN
 from comity.protocol.serialization.identifiers import PRODUCTION
 from comity.protocol.serialization.name_escaping import AssetName
 
@@ -120,15 +121,32 @@ class RelationIndex:
             return "export"
         return "internal" if any(map(is_explicit_export_decision, entries)) else "undecided"
 
-    def find_export_relations(self) -> dict[str, list[Relation]]:
-        """Return the relations that were last built as an asset that is still an export, keyed by dbt's unique ID."""
-        relations = dict[str, list[Relation]]()
+    def add_project_history(self, response: RelationsResponse) -> RelationsResponse:
+        """Add what dbt needs in order to check the exports in `response.roles`, and to recognize a renamed one."""
         for asset, builds in self._builds.items():
-            exported = [build for build in builds.values() if EXPORT_PROTECTION in build.protections]
-            if exported and self.find_role(asset) == "export":
-                for build in exported:
-                    relations.setdefault(build.model, []).append(build.relation)
-        return relations
+            for build in builds.values():
+                if build.untraced_keys is not None:
+                    earlier = response.untraced_keys.get(build.model, "")
+                    response.untraced_keys[build.model] = earlier + build.untraced_keys
+                if EXPORT_PROTECTION in build.protections and self.find_role(asset) == "export":
+                    response.export_relations.setdefault(build.model, []).append(build.relation)
+                    response.export_writes.append(RelationWrite(AssetName.from_id(asset).path, build))
+        keys = set[bytes]()
+        for name, role in response.roles.items():
+            asset = resolve_asset_id(self._core, name)
+            if role == "export":
+                keys |= self._find_personal_keys(asset)
+            elif response.export_writes and self._builds.get(asset):
+                response.with_record.append(name)
+        return replace(response, personal_keys=b"".join(sorted(keys)).hex())
+
+    def _find_personal_keys(self, asset: str) -> set[bytes]:
+        keys = set[bytes]()
+        for core in self._core.coalitions.list_active_cores():
+            if (governance := core.record_set.get_governance()) is not None:
+                classes = get_policy_column_classes(governance, asset)
+                keys.update(*(each for (name, _), each in classes.items() if name == PERSONAL))
+        return keys
 
     def list_relations(self, targets: Sequence[str]) -> list[Relation]:
         """List the relations that were last built with one of `targets`, or all of them if that is empty."""

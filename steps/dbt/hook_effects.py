@@ -7,7 +7,6 @@ if it knows the first, so a hook can't hide an earlier change by hand.
 
 from __future__ import annotations
 
-import re
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
@@ -25,6 +24,7 @@ from comity.node.client import NodeError
 from comity.node.client.adoption_schemas import HookWrite
 from comity.node.client.stored_data_client import StoredDataClient
 from comity.steps.dbt.backups import list_backups
+from comity.steps.dbt.hook_sql import find_hook_targets, guess_effect, list_words
 from comity.steps.dbt.internals import get_task_adapter
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.patching import patch_method
@@ -37,13 +37,6 @@ if TYPE_CHECKING:
 LOCK_WAIT_S: Final = 5
 """How long a hash waits for a table on PostgreSQL, where the hook that waits for the hash may have locked it."""
 _CONNECTION_NAME: Final = "comity_hooks"
-_IDENTIFIER: Final = r'(?:"[^"]+"|\w+)'
-_WRITE_PATTERN: Final = re.compile(
-    r"\b(?:into|update|delete\s+from|truncate(?:\s+table)?|copy|(?:create|replace)\s+table)\s+(?:only\s+)?"
-    rf"(?:{_IDENTIFIER}\.)??(?:({_IDENTIFIER})\.)?({_IDENTIFIER})(?![\w.])",
-    re.IGNORECASE,
-)
-"""Matches the schema, if any, and the name of a table that a statement writes."""
 
 
 @dataclass(slots=True)
@@ -87,7 +80,7 @@ class _HookWatcher:
         self.tables = defaultdict[str, list[Any]](list)
         for node in manifest.nodes.values():
             if node.is_refable and not node.is_ephemeral_model and DbtModel(adapter, node, {}).is_local:
-                self.tables[node.alias.casefold()].append(node)
+                self.tables[node.alias.lower()].append(node)
 
     def on_statement(self, original: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
         # dbt names a connection after the node that it runs.
@@ -104,10 +97,14 @@ class _HookWatcher:
         return original()
 
     def _iter_written_models(self, sql: str, running: str) -> Iterator[str]:
-        for schema, name in _WRITE_PATTERN.findall(sql):
-            for node in self.tables.get(name.strip('"').casefold(), ()):
-                is_in_schema = schema.strip('"').casefold() in ("", node.schema.casefold())
-                if is_in_schema and node.unique_id not in (running, *self._plan.without_digest):
+        # A model's own query writes nothing, and is slow to parse.
+        if query := getattr(self._manifest.nodes.get(running), "compiled_code", None):
+            sql = sql.replace(query.strip(), "select 1")
+        if guess_effect(list_words(sql)) is None:
+            return
+        for target in find_hook_targets(sql, self._adapter.type()):
+            for node in self.tables.get(target.name, ()):
+                if target.may_be(node) and node.unique_id not in (running, *self._plan.without_digest):
                     yield node.unique_id
 
     def _hash_table(self, unique_id: str) -> str:

@@ -2,16 +2,9 @@
 
 from __future__ import annotations
 
-import re
-from typing import Any, Final
+from typing import Any
 
-_QUOTES: Final = re.compile(r'["`\[\]]')
-_INSERT: Final = re.compile(
-    r"\b(?:into|insert|merge|overwrite(?:\s+table)?|copy(?=\s+\S+\s*(?:\([^)]*\))?\s*from\b))"
-    r"\s+(?=(?:[\w-]+\.)??(?:([\w-]+)\.)?(\w+)(?![\w.-]))",
-    re.IGNORECASE,
-)
-"""Matches the schema, if any, and the name of a table to which a statement without quotes adds rows."""
+from comity.steps.dbt.hook_sql import find_hook_targets
 
 
 def forbid_hook_inserts(node: Any, context: dict[str, Any], error: Exception) -> None:
@@ -21,8 +14,8 @@ def forbid_hook_inserts(node: Any, context: dict[str, Any], error: Exception) ->
     execute = adapter.execute
 
     def check_and_execute(sql: str, *arguments: Any, **options: Any) -> Any:
-        for schema, name in _INSERT.findall(_QUOTES.sub("", sql).lower()):
-            if name == node.alias.lower() and schema in ("", node.schema.lower()):
+        for target in find_hook_targets(sql, adapter.type()):
+            if target.effect == "adds" and target.may_be(node):
                 raise error
         return execute(sql, *arguments, **options)
 

@@ -30,6 +30,9 @@ from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.dbt.backups import require_private_backups
 from comity.steps.dbt.constraints import require_constraints_met
 from comity.steps.dbt.input_versions import InputVersions
+from comity.steps.dbt.kept_tables import require_current_rows
+from comity.steps.dbt.lost_classes import is_unrestricted
+from comity.steps.dbt.materializations import require_checkable_query, require_checkable_result
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.plain_sql import PlainSql
 from comity.steps.dbt.plan import DbtPlan
@@ -44,6 +47,7 @@ from comity.steps.dbt.scans import require_pii_scan
 from comity.steps.dbt.self_test import HASH, UPLOAD, SelfTest
 from comity.steps.dbt.step_models import DbtModels, find_unsupported_model
 from comity.steps.dbt.undeclared_exports import UndeclaredExports
+from comity.steps.dbt.untraced_values import UntracedValues
 from comity.steps.enforcement.column_names import find_allowed_columns
 from comity.steps.enforcement.export_checks import require_allowlist, require_no_keys_or_ssns
 from comity.steps.enforcement.obligations import NOT_ENFORCEABLE
@@ -171,6 +175,7 @@ class RefusalPredictor:
         self._undeclared = UndeclaredExports(plan, manifest)
         self._inputs = InputVersions(replace(plan, models=plan.predicted), manifest)
         self._self_test = _ReadOnlySelfTest()
+        self._untraced = UntracedValues(plan, manifest)
 
     def predict(self, model: DbtModel) -> CodedReason | None:
         """Return the reason why a model's next build would be refused under its predicted permit, if there is one."""
@@ -183,7 +188,9 @@ class RefusalPredictor:
             return cause
         for model_class in (_BuiltModel, _StoredModel):
             try:
-                self._check_model(model_class(model.adapter, model.node, model.context), permitted)
+                built = model_class(model.adapter, model.node, model.context)
+                built.has_written = model.has_written
+                self._check_model(built, permitted)
             except UnwritableError as exc:
                 return exc.cause
             except Exception:  # noqa: BLE001, S112  # no error may fail a build in audit mode
@@ -192,6 +199,11 @@ class RefusalPredictor:
         return None
 
     def _check_model(self, model: DbtModel, permitted: PermittedOutput) -> None:
+        self._inputs.predict_start(model)
+        require_current_rows(model, can_refresh=False)
+        if not is_unrestricted(permitted):
+            require_checkable_result(model)
+            require_checkable_query(model)
         require_allowed_digest_setting(self._plan, model, permitted)
         self._undeclared.require_no_exposure(model, permitted)
         self._undeclared.require_private_schemas(model, permitted)
@@ -212,3 +224,4 @@ class RefusalPredictor:
             if permitted.export is not None and model.is_local:
                 rows = EngineRows(model.engine, model.stored_rows, "restricted")
                 require_no_keys_or_ssns(rows.scan_for_pii(permitted), permitted)
+            self._untraced.require_no_copies(model, permitted, model.stored_rows)

@@ -37,10 +37,15 @@ _KEPT: Final = (
 )
 
 
-def quarantine_relation(model: DbtModel, permitted: PermittedOutput, query_columns: Collection[str]) -> str:
-    """Take a built relation's disallowed data away from its readers, and return a message about what remains."""
+def quarantine_relation(
+    model: DbtModel, permitted: PermittedOutput, query_columns: Collection[str], *, should_empty: bool = False
+) -> str:
+    """Take a built relation's disallowed data away from its readers, and return a message about what remains.
+
+    Pass `should_empty=True` if that data is in columns that the permit allows.
+    """
     if (
-        not model.is_local
+        not (model.is_local or should_empty)
         and model.is_incremental_or_snapshot
         and (added := _find_added_columns(model, permitted, query_columns))
     ):
@@ -58,15 +63,15 @@ def quarantine_relation(model: DbtModel, permitted: PermittedOutput, query_colum
         # A renamed table would keep its grants, and a copy would inherit those of its schema.
         return drop_relation(model)
     try:
-        return _move_disallowed_data(model, permitted)
+        return _move_disallowed_data(model, permitted, should_empty=should_empty)
     except UnwritableError as exc:
         if model.materialized == "table" and not model.reads_itself:
             return f"{exc} {drop_relation(model)}"
         return f"{exc} {_KEPT}"
 
 
-def _move_disallowed_data(model: DbtModel, permitted: PermittedOutput) -> str:
-    if has_value_obligations(permitted) or has_person_count_obligation(permitted):
+def _move_disallowed_data(model: DbtModel, permitted: PermittedOutput, *, should_empty: bool) -> str:
+    if should_empty or has_value_obligations(permitted) or has_person_count_obligation(permitted):
         # In a masked table, there is no way to tell which rows a hook added, so delete them all.
         backup = back_up_and_restrict_table(model, (), f"delete from {model.name}")
         return f"The unrestricted data was moved to {backup}. The model's table is now empty."

@@ -2,6 +2,7 @@
 
 That is a table that an external exposure reads, or one in an *export schema*: a custom schema, other than the target's
 default, in which at least half of the models are exports. Access is usually granted to such a schema as a whole.
+It is also a new model that resembles an export whose model has left the project, because that is probably a rename.
 """
 
 from __future__ import annotations
@@ -12,19 +13,23 @@ from typing import Any, Final
 from comity.libraries.sql_tracing.dbt_exposures import describe_outside_exposure, find_dbt_exposures
 from comity.node.client import CodedReason, PermittedOutput
 from comity.node.client.problems import format_truncated_list
+from comity.node.client.relation_schemas import RelationWrite
 from comity.protocol.decision_inputs.column_classes import PERSONAL
 from comity.protocol.serialization.name_escaping import AssetName
 from comity.protocol.serialization.toml_values import quote_toml_string
+from comity.steps.dbt.known_columns import KnownColumns
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.plan import DbtPlan
 from comity.steps.dbt.stored_failures import ELEMENTARY_MODEL, ELEMENTARY_TABLE, find_failure_tables
-from comity.steps.enforcement.column_names import find_allowed_columns
+from comity.steps.enforcement.column_names import find_allowed_columns, fold_case
 from comity.steps.enforcement.obligations import NOT_ENFORCEABLE
 from comity.steps.engines.lost_classes import compute_matching_hex_keys, split_column_keys
 from comity.steps.tables.formats import UnwritableError
 
 _FAILURES_FIX: Final = "Set `schema: test_failures` in the test's config."
 _SAMPLES_FIX: Final = "Set `test_sample_row_count: 0` under `vars` in dbt_project.yml."
+SHARED_COLUMNS_MIN: Final = 0.75
+"""The fraction of their columns that a new model with other parents must share with an export to be its successor."""
 
 
 class UndeclaredExports:
@@ -33,6 +38,8 @@ class UndeclaredExports:
     def __init__(self, plan: DbtPlan, manifest: Any = None) -> None:
         self._roles = plan.roles
         self._exposures = find_dbt_exposures(manifest.flat_graph) if manifest is not None else {}
+        self._departed = _list_departed_exports(plan, manifest) if manifest is not None else []
+        self._recorded = set(plan.relations.with_record)
         self._without_personal = set[str]()
         """The models that this command has found to have no personal columns."""
         self._storing_tests = defaultdict[str, list[Any]](list)
@@ -62,11 +69,28 @@ class UndeclaredExports:
         if permitted.export is None and (reason := self.describe_exposure(model.id)):
             raise _build_entry_error(permitted, reason)
 
+    def _require_no_predecessor(self, model: DbtModel, permitted: PermittedOutput) -> None:
+        """Raise `UnwritableError` if a model without an entry or a record is probably a renamed export."""
+        if not self._departed or AssetName.from_id(permitted.asset).path in self._recorded:
+            return
+        names = set(map(fold_case, _list_columns(model)))
+        for write in self._departed:
+            if _is_successor(write, names, model.parents):
+                reason = f"it resembles {write.asset}, whose model has left the project"
+                raise _build_entry_error(
+                    permitted, reason, " If you renamed that model, change the pattern of its entry instead."
+                )
+
     def require_private_schemas(self, model: DbtModel, permitted: PermittedOutput) -> None:
-        """Raise `UnwritableError` if a model or its tests would store personal columns in an export schema."""
+        """Raise `UnwritableError` if a model is a renamed export, or would store personal columns among exports.
+
+        The second case includes the rows that its tests store.
+        """
         if permitted.export is not None:
             return
         is_undecided = self._roles.get(model.id) == "undecided"
+        if is_undecided:
+            self._require_no_predecessor(model, permitted)
         is_misplaced = is_undecided and self._is_in_export_schema(model.node, model.adapter)
         tests = [
             test for test in self._storing_tests[model.id] if self._is_in_export_schema(test, model.adapter)
@@ -131,6 +155,42 @@ def _find_export_schemas(
     return schemas
 
 
+def _list_departed_exports(plan: DbtPlan, manifest: Any) -> list[RelationWrite]:
+    """Return the builds of the exports that still have a policy entry, but no longer have a model."""
+    writes = [write for write in plan.relations.export_writes if write.build.model not in manifest.nodes]
+    # The node also remembers the exports of other dbt projects.
+    packages = {node.package_name for node in manifest.nodes.values()} if writes else set[str]()
+    defined = set(plan.names.values())
+    return [
+        write
+        for write in writes
+        if write.build.model.split(".")[1] in packages and write.asset not in defined
+    ]
+
+
+def _is_successor(write: RelationWrite, names: set[str], parents: list[str]) -> bool:
+    """Check whether a model with the case-folded columns `names`, which may be unknown, resembles an export."""
+    build = write.build
+    if build.parents and build.parents == sorted(parents):
+        withheld = {each.column for each in build.protections if each.kind == "withheld"}
+        exported = set(build.columns) - withheld
+        if not names or 2 * len(exported & names) > len(exported):
+            return True
+    shared = names.intersection(build.columns)
+    return len(shared) > 1 and len(shared) >= SHARED_COLUMNS_MIN * len(names.union(build.columns))
+
+
+def _list_columns(model: DbtModel) -> list[str]:
+    """Return a model's columns. For a Python model, or one with a `sql_header`, these are only the declared ones."""
+    if model.kind in ("seed", "python") or model.has_header:
+        return model.list_static_columns()
+    model.run_pre_hooks()
+    if (names := model.find_table_columns(model.subquery)) is not None:
+        return names
+    # The SQL may be a template that only its materialization can complete.
+    return [name for name, _ in KnownColumns().trace_query(model.engine, model.sql).columns]
+
+
 def _get_schema_key(node: Any) -> tuple[str, str]:
     return (node.database or "").casefold(), node.schema.casefold()
 
@@ -145,21 +205,18 @@ def _describe_personal_columns(model: DbtModel, permitted: PermittedOutput) -> s
     # A permit that lists columns doesn't have their classes, and only a build shows the columns of the other two.
     if permitted.columns or model.kind == "python" or model.has_header:
         return "may have personal columns"
-    if model.kind == "seed":
-        names = model.list_static_columns()
-    else:
-        model.run_pre_hooks()
-        names = list(model.engine.get_column_types(model.subquery))
+    if not (names := _list_columns(model)):
+        return "may have personal columns"
     allowed = find_allowed_columns(names, permitted, model.engine.fold_case)
     personal = [name for name in allowed if keys & compute_matching_hex_keys(name)]
     return f"has personal columns ({format_truncated_list(personal)})" if personal else ""
 
 
-def _build_entry_error(permitted: PermittedOutput, reason: str) -> UnwritableError:
+def _build_entry_error(permitted: PermittedOutput, reason: str, hint: str = "") -> UnwritableError:
     pattern = quote_toml_string(f"*/{AssetName.from_id(permitted.asset).unescaped_path}")
     text = (
         f"The model looks like an export ({reason}), but has no policy entry of its own, so no allowlist protects it."
         f' Above the wildcards, add an entry with pattern = {pattern} and data_class = "outgoing" (or "internal" if'
-        " nobody outside can read it), and publish the policy."
+        f" nobody outside can read it), and publish the policy.{hint}"
     )
     return UnwritableError(CodedReason("export_unplaced", message=text))

@@ -33,6 +33,7 @@ from comity.node.core.crossings import get_crossing_slots, list_linked_intents
 from comity.node.core.heads import find_latest_heads, list_effective_heads
 from comity.node.derived_state.assets import list_unrecorded_coalitions, resolve_asset_id
 from comity.node.derived_state.automation_credentials import get_default_environment
+from comity.node.derived_state.inspected_relations import is_hook_digest
 from comity.node.derived_state.record_gaps import KnownWrites, find_record_gaps
 from comity.node.derived_state.relations import find_dataset_location
 from comity.node.derived_state.shares import get_transfer_media_type
@@ -284,6 +285,11 @@ def _explain_mismatch(
     )
     if body.content.salted:
         message += ". Its digest is salted, so the sidecar file is also required to verify it"
+    if is_hook_digest(core, expected, request.digest):
+        message += (
+            ". A dbt hook wrote to the table after that record, so the record doesn't cover those rows. Move the"
+            " hook's statement into the model's own post_hook, which runs before the model is recorded"
+        )
     cause = CodedReason("content_changed", parameters, message=message)
     changed = ReadResponse(admitted=False, actuation=expected.id.hex(), causes=[cause])
     actual = core.record_set.get(sidecar_version, MaterializationRecord)

@@ -8,9 +8,12 @@ from study_coalitions import build_policy_toml
 pytestmark = pytest.mark.slow
 
 PEOPLE = "select * from (values (1, 'no'), (2, 'yes')) as people(id, refused)"
-INSERT = "insert into {{ this }} (id) select id from {{ ref('people') }}"
+INSERT = "insert into /* late rows */ {{ this }} (id) select id from {{ ref('people') }}"
 MACRO = "{% macro add_rows() %}{% do run_query('insert into ' ~ this ~ ' (id) values (2)') if execute %}{% endmacro %}"
-AUDIT = "create table if not exists feed_log (id int); insert into feed_log select count(*) from {{ this }}"
+AUDIT = (
+    "create table if not exists feed_log (id int); insert into feed_log select count(*) from {{ this }};"
+    " comment on table feed_log is 'loaded into feed'"
+)
 
 
 @pytest.mark.parametrize(

@@ -38,9 +38,11 @@ def test_only_writes_by_hooks_to_unrestricted_models_are_accepted(shop):
     shop.dbt("run", "-s", "report").expect(0)
 
     assets, _ = inspect(shop, 1)
-    assert {name for name, entry in assets.items() if entry["status"] != "matches"} == {
-        "tampered",
-        "repeat_buyers",
+    assert {name: entry["status"] for name, entry in assets.items() if entry["status"] != "matches"} == {
+        "tampered": "changed",
+        "repeat_buyers": "changed",
+        "run_log": "columns_match",
+        "audit": "columns_match",
     }
     assert (bool(assets["run_log"]["reason"]), bool(assets["report"]["reason"])) == (True, False)
     assert shop.node.comity("why", "run_log")["inspection"]["unchecked"]
@@ -51,6 +53,26 @@ def test_only_writes_by_hooks_to_unrestricted_models_are_accepted(shop):
     shop.harness.change_policy("home", [shop.node], build_policy_toml(policy), "")
     statuses = shop.inspect(1)
     assert (statuses["audit"], statuses["run_log"]) == ("changed", "changed")
+
+
+def test_table_that_a_hook_appends_to_can_be_exported_after_the_printed_edit(shop, tmp_path):
+    shop.start(policy=build_policy_toml({"*/feed": 'outgoing\nkeep = ["n"]', "*/**": "internal"}))
+    shop.write(run_log="select 1 as n")
+    settings = shop.folder / "dbt_project.yml"
+    original = settings.read_text()
+    settings.write_text(f"{original}on-run-end: insert into run_log values (2)\n")
+    shop.dbt("run", "-s", "run_log").expect(0)
+    file = tmp_path / "feed.csv"
+    export = ("export", "feed", "--from", shop.folder / "shop.duckdb", "--table", "run_log", "--to", file)
+
+    assert inspect(shop, 0, "run_log")[0]["run_log"]["status"] == "columns_match"
+    assert "post_hook" in str(shop.node.comity(*export, status=1))
+
+    settings.write_text(original)
+    shop.write(run_log="{{ config(post_hook='insert into run_log values (2)') }} select 1 as n")
+    shop.dbt("run", "-s", "run_log").expect(0)
+    shop.node.comity(*export)
+    assert len(file.read_text().split()) == 3
 
 
 def test_former_export_tables_are_inspected_until_they_are_dropped(shop):

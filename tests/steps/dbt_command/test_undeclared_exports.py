@@ -149,3 +149,42 @@ def test_audit_mode_predicts_the_refusal_of_a_renamed_export(shop):
 
     entries = shop.node.comity("audit-mode", "report")["observations"]
     assert [entry["code"] for entry in entries if entry["outcome"] == "refuse"] == ["export_unplaced"]
+
+
+def rename_export_in_default_schema(shop):
+    shop.start(policy=build_policy(ENTRIES))
+    shop.write("macros", require_comity="{% macro require_comity() %}{% endmacro %}")
+    shop.write(twin=select("customers"))
+    shop.dbt("build").expect(0)
+    (shop.folder / "models/schema.yml").unlink()
+    (shop.folder / "models/repeat_buyers.sql").rename(shop.folder / "models/loyal.sql")
+    shop.write(regions="select region, count(*) as people from {{ ref('customers') }} group by 1")
+    read_manifest_path.cache_clear()
+
+
+@pytest.mark.parametrize("runner", ["command", "dagster"])
+def test_refuses_only_the_new_model_that_resembles_a_departed_export(shop, runner):
+    rename_export_in_default_schema(shop)
+    shop.query("drop table twin")
+
+    assert not shop.build(runner)
+
+    tables = {name for (name,) in shop.query("select table_name from information_schema.tables")}
+    assert tables & {"loyal", "twin", "regions"} == {"twin", "regions"}
+    (pattern,) = set(re.findall(r'pattern = "(\S+)" and data_class = "\w+" \(or', shop.read_messages()))
+    shop.harness.change_policy("home", [shop.node], build_policy({pattern: KEEP}))
+    assert shop.build(runner)
+    assert len(shop.query("describe loyal")) == 1
+
+
+def test_audit_mode_predicts_the_refusal_of_a_model_that_resembles_a_departed_export(shop):
+    rename_export_in_default_schema(shop)
+    shop.node.comity("audit-mode", "start", "*/**")
+
+    shop.dbt("build").expect(0)
+
+    entries = shop.node.comity("audit-mode", "report")["observations"]
+    refused = {
+        entry["asset"].partition("/")[2]: entry["code"] for entry in entries if entry["outcome"] == "refuse"
+    }
+    assert refused == {"loyal": "export_unplaced"}

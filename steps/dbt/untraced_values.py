@@ -1,0 +1,259 @@
+"""Compares a dbt export's values with the personal columns that untraced code upstream of it can read.
+
+Comity can't tell from the code whether a Python model, a function, or a hook has put personal data into an allowed
+column. Internal models are never refused for that. The node only remembers which of their tables are affected, because
+the rows can outlast the code.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from dataclasses import replace
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any, Final
+
+from comity.libraries.sql_tracing.dbt_manifest import find_dbt_ancestors, read_dbt_columns
+from comity.node.client import CodedReason, PermittedOutput
+from comity.protocol.decision_inputs.column_classes import PERSONAL, filter_listed_columns
+from comity.steps.dbt.model import DbtModel
+from comity.steps.dbt.plan import DbtPlan, ModelResult
+from comity.steps.dbt.quarantine import quarantine_relation
+from comity.steps.dbt.table_changes import drop_relation
+from comity.steps.dbt.untraced_models import UntracedModels
+from comity.steps.enforcement.column_names import find_replaced_columns
+from comity.steps.enforcement.export_checks import build_personal_data_error, get_columns_to_scan
+from comity.steps.engines.engine_base import Engine, EngineFailedError, EngineUnavailableError
+from comity.steps.engines.lost_classes import (
+    compute_column_key_hex,
+    compute_matching_hex_keys,
+    split_column_keys,
+)
+from comity.steps.tables.formats import UnwritableError, as_sentence
+
+if TYPE_CHECKING:
+    from comity.steps.enforcement.copy_matching import InputColumn
+
+ORDERED_ROWS_MAX: Final = 100_000
+"""The number of rows up to which a column is fetched whole, because order and frequencies are evidence of a copy."""
+DISTINCT_VALUES_MAX: Final = 10_000_000
+"""The number of distinct values that are fetched from a longer column. They have to fit in memory."""
+_WORD: Final = re.compile(r"[^\W\d_]{2,}")
+
+
+class UntracedValues:
+    """The check of one dbt process. dbt's threads can share an instance."""
+
+    def __init__(self, plan: DbtPlan, manifest: Any = None) -> None:
+        self._plan = plan
+        self._manifest = manifest
+        self._marked = dict(plan.relations.untraced_keys)
+        """The `RelationBuild.untraced_keys` of each model that has them, including this command's builds."""
+
+    @cached_property
+    def _untraced(self) -> UntracedModels:
+        return UntracedModels(self._manifest)
+
+    def _list_upstream(self, key: str) -> set[str]:
+        return find_dbt_ancestors(self._manifest.flat_graph, [key])
+
+    def _find_readable(self, model: DbtModel) -> set[str]:
+        """Return the nodes whose values may have reached a model's query or table without being traced."""
+        if self._manifest is None or not (self._untraced.inputs or self._marked):
+            return set()
+        upstream = self._list_upstream(model.id)
+        readable = set[str]().union(*(self._untraced.inputs.get(key, ()) for key in upstream))
+        marked = [key for key in upstream if key in self._marked and key != model.id]
+        return readable | find_dbt_ancestors(self._manifest.flat_graph, marked)
+
+    def _collect_personal_keys(self, nodes: set[str]) -> set[str]:
+        """Return the keys of the columns that are personal in some nodes, according to their permits or builds."""
+        keys = set[str]()
+        for key in nodes:
+            keys |= split_column_keys(self._marked.get(key, ""))
+            permitted = self._plan.predicted.get(key) or self._plan.models.get(key)
+            for entry in permitted.classed if permitted else ():
+                if entry.column_class == PERSONAL:
+                    keys |= split_column_keys(entry.made)
+        return keys
+
+    def mark_result(self, model: DbtModel, result: ModelResult, *, keeps_rows: bool) -> ModelResult:
+        """Add what later commands need in order to check the exports downstream, and to recognize a renamed export."""
+        if not keeps_rows:
+            self._marked.pop(model.id, None)
+        readable = self._find_readable(model)
+        if readable or model.id in self._marked:
+            keys = self._collect_personal_keys({model.id, *readable})
+            self._marked[model.id] = "".join(
+                sorted(keys - split_column_keys(self._plan.relations.personal_keys))
+            )
+        if result.build is None:
+            return result
+        parents = sorted(model.parents) if self._plan.roles.get(model.id) == "export" else []
+        build = replace(result.build, untraced_keys=self._marked.get(model.id), parents=parents)
+        return replace(result, build=build)
+
+    def require_clean_query(self, model: DbtModel, permitted: PermittedOutput) -> None:
+        """Raise `UnwritableError` if an export's query returns personal values in a column that isn't personal."""
+        if model.kind in ("seed", "python") or model.has_header:
+            return
+        try:
+            self.require_no_copies(model, permitted, model.subquery)
+        except _CopyError as exc:
+            if getattr(model.get_relation(), "type", "") != "view":
+                raise
+            # The existing view already shows the upstream table's new values.
+            raise UnwritableError(_add_outcome(exc.cause, drop_relation(model))) from None
+
+    def remove_copies_after_build(self, model: DbtModel, permitted: PermittedOutput) -> CodedReason | None:
+        """Check an export whose query didn't show all of its values, and return the cause if it is refused."""
+        if permitted.export is None or self._manifest is None:
+            return None
+        if model.id not in self._untraced.inputs and not model.has_header:
+            return None
+        try:
+            with model.read_committed_state():
+                self.require_no_copies(model, permitted, model.stored_rows)
+        except UnwritableError as exc:
+            return _add_outcome(exc.cause, quarantine_relation(model, permitted, (), should_empty=True))
+        return None
+
+    def require_no_copies(self, model: DbtModel, permitted: PermittedOutput, rows: str) -> None:
+        """Raise `UnwritableError` if an export's `rows` copy personal values, or can't be compared with them."""
+        if permitted.export is None or not (readable := self._find_readable(model)):
+            return
+        engine = model.engine
+        types = engine.get_column_types(rows)
+        exempt = find_replaced_columns(types, permitted).union(filter_listed_columns(types, permitted.exempt))
+        names = [name for name in get_columns_to_scan(types, permitted) if name not in exempt]
+        names = [name for name in names if engine.fold_case(name) not in model.bookkeeping_columns]
+        if not names:
+            return
+        try:
+            with engine.translate_errors("A query failed", hide_values=True):
+                reasons = _find_copies(engine, rows, names, list(self._iter_input_columns(model, readable)))
+        except EngineUnavailableError:
+            raise
+        except (EngineFailedError, UnwritableError) as exc:
+            reason = (
+                "depends on a Python model, function, or hook, and can't be compared with its personal inputs"
+            )
+            raise build_personal_data_error(
+                dict.fromkeys(names, reason), permitted, f" {as_sentence(str(exc))}"
+            ) from None
+        if reasons:
+            hint = " If the copy is a mistake, correct that code and rebuild its model instead."
+            raise _CopyError(build_personal_data_error(reasons, permitted, hint).cause)
+
+    def _iter_input_columns(self, model: DbtModel, readable: set[str]) -> Iterator[InputColumn]:
+        """Yield the personal columns that untraced code can read, and the columns that could explain a match."""
+        untraced = self._untraced
+        upstream = self._list_upstream(model.id)
+        keys = self._collect_personal_keys(upstream | readable)
+        keys |= split_column_keys(self._plan.relations.personal_keys)
+        for key in sorted(untraced.tables.keys() & (upstream | readable) - {model.id}):
+            node = untraced.tables[key]
+            # Any other table may have an unclassified copy that untraced code has made.
+            is_original = node.resource_type in ("source", "seed") and key not in untraced.inputs
+            if not (key in readable or is_original) or not (table := _find_table(model.adapter, node)):
+                continue
+            declared = read_dbt_columns(self._manifest.flat_graph, key, with_sources=False).classes
+            own_keys = keys | {
+                compute_column_key_hex(name) for name in declared if declared[name] == PERSONAL
+            }
+            renamed = {new for old, new in untraced.renamed.get(key, ()) if _has_key(old, own_keys)}
+            for name in model.engine.get_column_types(table):
+                is_personal = _has_key(name, own_keys)
+                if key in readable and (is_personal or name.lower() in renamed):
+                    # The node has already decided on an export's column that has a personal column's name.
+                    label = name if is_personal else f"{name} (renamed by a hook)"
+                    yield _open_column(model.engine, table, name, node.name, label)
+                elif is_original and not is_personal:
+                    yield _open_column(model.engine, table, name, node.name, "")
+
+
+class _CopyError(UnwritableError):
+    """An export contains the values of a personal column."""
+
+
+def _add_outcome(cause: CodedReason, outcome: str) -> CodedReason:
+    return replace(cause, message=f"{as_sentence(cause.message)} {outcome}")
+
+
+def _has_key(name: str, keys: set[str]) -> bool:
+    return not keys.isdisjoint(compute_matching_hex_keys(name))
+
+
+def _find_table(adapter: Any, node: Any) -> str:
+    """Return the SQL name of the table that a node's readers see, or an empty string if there is none."""
+    if getattr(node, "is_ephemeral_model", False):
+        return ""
+    for candidate in filter(None, (node, getattr(node, "defer_relation", None))):
+        relation = adapter.Relation.create_from(adapter.config, candidate)
+        # A DuckDB source can be a file.
+        is_file = getattr(relation, "external", None)
+        if is_file or adapter.get_relation(relation.database, relation.schema, relation.identifier):
+            return str(relation)
+    return ""
+
+
+def _fetch_values(engine: Engine, rows: str, name: str, *, with_words: bool = False) -> Any:
+    """Fetch a column as an Arrow array of strings. `with_words` appends the words of the values that have several."""
+    from comity.steps.tables.arrow import pa
+
+    column = f"comity_rows.{engine.quote_identifier(name)}"
+    text = engine.build_text_extraction_sql(column, engine.get_column_types(rows)[name])
+    query = f"{text or engine.cast(column, 'text')} as comity_value from {rows} comity_rows"
+    values = engine.fetch_first_column(f"select {query} limit {ORDERED_ROWS_MAX + 1}")
+    chunks = [pa.array(values, pa.large_string())]
+    if len(values) > ORDERED_ROWS_MAX:
+        batches = engine.iter_text_batches(f"select distinct {query} limit {DISTINCT_VALUES_MAX + 1}")
+        chunks = [cells.cast(pa.large_string()) for (cells,) in batches]
+        if sum(map(len, chunks)) > DISTINCT_VALUES_MAX:
+            raise EngineFailedError(f"Column {name!r} has more than {DISTINCT_VALUES_MAX:,} distinct values.")
+    cells = pa.chunked_array(chunks, pa.large_string())
+    return pa.chunked_array([*chunks, _split_words(cells)]) if with_words else cells
+
+
+def _split_words(cells: Any) -> Any:
+    """Return the words in a column's first values, so that a name is also found in a greeting or a full name."""
+    from comity.steps.tables.arrow import pa
+
+    words: list[str] = []
+    for value in cells[:ORDERED_ROWS_MAX].drop_null().to_pylist():
+        words += (word for word in _WORD.findall(value) if word != value)
+    return pa.array(words, pa.large_string())
+
+
+def _open_column(engine: Engine, table: str, name: str, asset: str, personal_label: str) -> InputColumn:
+    """Wrap a table's column, which is fetched only when it is needed."""
+    from comity.steps.enforcement.copy_matching import InputColumn
+    from comity.steps.tables.column_values import LazyColumn
+
+    column = InputColumn(asset, personal_label or name, is_classified=bool(personal_label))
+    fetch = partial(_fetch_values, engine, table, name, with_words=not personal_label)
+    column.unhashed.append(LazyColumn(name, 1, fetch))
+    return column
+
+
+def _find_copies(engine: Engine, rows: str, names: list[str], inputs: list[InputColumn]) -> dict[str, str]:
+    """Return a phrase for each of the columns in `names` that copies a personal input column."""
+    from comity.steps.enforcement.copy_matching import find_copied_columns
+    from comity.steps.tables.column_values import LazyColumn
+
+    reasons: dict[str, str] = {}
+    for name in names:
+        sources = [each for each in inputs if each.is_classified and each.name.lower() != name.lower()]
+        # This fetches the values, outside `find_copied_columns`, which would hide a database's error.
+        sources = [each for each in sources if each.distinct_count]
+        if not sources:
+            continue
+        cells = _fetch_values(engine, rows, name)
+        for values in (cells, _split_words(cells)):
+            column = LazyColumn(name, len(values), lambda values=values: values)
+            for match in find_copied_columns([column], inputs, lambda _, sources=sources: sources):
+                if match.extent != "doubtful":
+                    source = f"`{match.source.name}` in {match.source.asset}"
+                    reason = f"has values from {source}, which a Python model, function, or hook can read"
+                    reasons.setdefault(name, reason)
+    return reasons

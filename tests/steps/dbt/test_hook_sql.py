@@ -1,0 +1,52 @@
+"""Tests for finding the tables that the SQL of a dbt hook writes."""
+
+import pytest
+
+from comity.steps.dbt.hook_sql import find_hook_targets
+
+
+@pytest.mark.parametrize(
+    ("adapter", "sql", "effect"),
+    [
+        ("duckdb", "insert into /* x */ exports.customers select 1", "adds"),
+        ("duckdb", 'insert or replace into "shop"."exports"."Customers" by name select 1 as id', "adds"),
+        ("duckdb", "select 1; -- load\ncopy customers (id) from 'rows.csv'", "adds"),
+        ("duckdb", "create or replace table customers as from customers union from others", "adds"),
+        ("duckdb", "alter table others rename to customers", "adds"),
+        (
+            "postgres",
+            "with old as (delete from others returning *) insert into customers select * from old",
+            "adds",
+        ),
+        (
+            "postgres",
+            "merge into customers c using others o on true when not matched then insert values (1)",
+            "adds",
+        ),
+        ("postgres", "do $$ begin insert into customers values (1); end $$", "adds"),
+        ("postgres", "insert into customers values ('unterminated)", "adds"),
+        ("snowflake", "copy into customers from @stage", "adds"),
+        ("snowflake", "insert all into others into customers select 1", "adds"),
+        ("snowflake", "execute immediate 'insert into customers select 1'", "adds"),
+        ("bigquery", "insert `my-project.exports.customers` (id) values (1)", "adds"),
+        ("spark", "insert overwrite table exports.customers select 1", "adds"),
+        ("unknown", "insert into customers select 1", "adds"),
+        ("postgres", "update only customers c set plan = 1", "changes"),
+        ("duckdb", "alter table customers rename last_name to plan", "changes"),
+        ("postgres", "alter table customers rename last_name to plan", "changes"),
+        ("postgres", "alter table customers alter plan type text using last_name", "changes"),
+        ("postgres", "truncate others, customers", "removes"),
+        ("duckdb", "delete from customers", "removes"),
+        ("postgres", "comment on table others is 'loaded into customers'", None),
+        ("postgres", "insert into log select 'insert into customers' from customers", None),
+        ("postgres", "grant insert, update on customers to loader", None),
+        ("postgres", "create index on customers using btree (id); analyze customers", None),
+        ("postgres", "alter table customers add primary key (id)", None),
+        ("postgres", "alter table customers enable row level security", None),
+        ("duckdb", "copy customers to 'rows.csv'", None),
+    ],
+)
+def test_finds_the_effect_on_a_table(adapter, sql, effect):
+    effects = {target.effect for target in find_hook_targets(sql, adapter) if target.name == "customers"}
+
+    assert effects == ({effect} if effect else set())
