@@ -33,6 +33,7 @@ def collect_key_records(release: StoredRecord, find: RecordFinder) -> list[Store
 
 
 def build_key_row(release: StoredRecord, history: GovernanceHistory) -> ReportRow:
+    """Build a key delivery's row. It has no run, because any run that resumes the intent can request the key."""
     wording = history.wording
     member = release.member
     row = ReportRow(
@@ -52,7 +53,6 @@ def build_key_row(release: StoredRecord, history: GovernanceHistory) -> ReportRo
             )
             row.purpose = record.body.purpose
             row.realm = record.header.realm
-            row.run = record.body.run.run
         elif isinstance(record.body, MaterializationRecord) and record.header.governance is not None:
             row.asset = unescape_asset_names(record.body.asset)
             row.owners = record.header.governance.owners
