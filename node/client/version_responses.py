@@ -524,9 +524,16 @@ class AssetUse(TypedDict):
     first: int
     """When the first of these steps ran or, if it has no result, was requested."""
     last: int
-    """When the last of these steps ran or, if it has no result, was requested."""
+    """When the last of these steps ran or, if it has no result, was last requested, permitted, or started."""
     intent: str
     """The ID of the last step's intent."""
+
+
+class DerivedUse(AssetUse):
+    """A partner's steps that read a table that was derived from the asset."""
+
+    source: str
+    """The fully qualified ID of the derived table."""
 
 
 class PartnerCopy(TypedDict):
@@ -628,6 +635,10 @@ class AssetUses(TypedDict):
     """The uses, most recent first."""
     uses_more: int
     """The number of additional uses that are not listed."""
+    derived_uses: list[DerivedUse]
+    """Partners' uses of derived tables, as far as this node has records of those tables, most recent first."""
+    derived_uses_more: int
+    """The number of additional uses of derived tables that are not listed."""
     copies: list[PartnerCopy]
     """The copies that partners received, most recent first."""
     copies_more: int

@@ -8,7 +8,7 @@ from typing import Final
 
 from comity.node.core.core import CoalitionCore
 from comity.node.store.rows import iter_pages
-from comity.protocol.bodies.execution import MaterializationRecord, Start
+from comity.protocol.bodies.execution import MaterializationRecord, Start, Vote
 
 _PAGE_SIZE: Final = 100
 
@@ -23,6 +23,28 @@ def has_started(core: CoalitionCore, intent: bytes, member: str) -> bool:
             if core.store.find_by_subject(permit.id, kind, member=member, limit=1):
                 return True
     return False
+
+
+def is_permitting_vote(vote: Vote) -> bool:
+    return any(judgement.outcome.mode in ("execute", "restrict") for judgement in vote.judgements)
+
+
+def list_active_times(core: CoalitionCore, intent: bytes, member: str) -> list[int]:
+    """Return when one of `member`'s steps started and, if it is a partner's, whenever it was permitted.
+
+    A permit can be renewed long after its intent. Partners send few of their permits, so this node's votes count too.
+    """
+    permits = core.store.find_by_subject(intent, "permit", member=member)
+    times = list[int]()
+    for permit in permits:
+        times += (start.header.at for start in core.store.find_by_subject(permit.id, "start", member=member))
+    if member != core.identity.member:
+        times += (permit.header.at for permit in permits)
+        own_votes = core.store.find_by_subject(intent, "vote", member=core.identity.member)
+        for vote in core.record_set.get_all([each.id for each in own_votes], Vote):
+            if is_permitting_vote(vote.body):
+                times.append(vote.header.at)
+    return times
 
 
 def iter_staged_outputs(

@@ -7,10 +7,11 @@ stored.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections import defaultdict
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from itertools import chain
+from itertools import batched, chain
 from typing import TYPE_CHECKING, Final, cast
 
 from comity.attestation.authority.findings import shorten_record_id
@@ -34,7 +35,7 @@ from comity.node.derived_state.audit_mode_outcomes import decode_audit_mode_outc
 from comity.node.derived_state.deliveries import find_delivery
 from comity.node.derived_state.disclosure_rules import classify_copy, get_basis
 from comity.node.derived_state.record_lookup import resolve_record_id
-from comity.node.derived_state.step_starts import has_started
+from comity.node.derived_state.step_starts import has_started, is_permitting_vote, list_active_times
 from comity.node.derived_state.versions import list_records_across_coalitions
 from comity.node.messages.version_states import DELETION_LIMITS_MESSAGE
 from comity.node.store.rows import RecordRow, iter_pages
@@ -69,6 +70,7 @@ if TYPE_CHECKING:
         AssetUses,
         DerivedAsset,
         DerivedAssetsResponse,
+        DerivedUse,
         ExportDelivery,
         OnwardDelivery,
         OutOfDateAsset,
@@ -281,12 +283,7 @@ def collect_asset_uses(core: CoalitionCore, name: str, period: Period) -> Iterat
         versions |= {row.id: target.asset for row in page if target.includes_any([row.id])}
         readers |= core.store.find_reader_row_numbers(row.id for row in page)
         yield None
-    positions = sorted(readers)
-    for first in range(0, len(positions), BATCH_SIZE):
-        for row in core.store.get_by_row_numbers(positions[first : first + BATCH_SIZE]):
-            collector.add_reader(row)
-        yield None
-    yield from collector.add_steps_without_result()
+    yield from collector.add_readers(readers)
     for page in iter_record_batches(
         partial(core.store.list_rows_by_subject, compute_key_release_subject(target.asset))
     ):
@@ -294,6 +291,7 @@ def collect_asset_uses(core: CoalitionCore, name: str, period: Period) -> Iterat
             collector.add_share_release(row)
         yield None
     onward = yield from _find_onward_deliveries(core, target.asset, versions, period)
+    derived_uses = yield from _find_derived_uses(core, target.asset, versions, period)
     rows = sorted(collector.rows.values(), key=lambda row: (row["last"], row["asset"]), reverse=True)
     copies = sorted(
         collector.copies.values(), key=lambda row: (row["at"], row["to"], row["generation"]), reverse=True
@@ -304,6 +302,8 @@ def collect_asset_uses(core: CoalitionCore, name: str, period: Period) -> Iterat
         "partition": target.partition,
         "uses": rows[:LISTED_MAX],
         "uses_more": max(0, len(rows) - LISTED_MAX),
+        "derived_uses": derived_uses[:LISTED_MAX],
+        "derived_uses_more": max(0, len(derived_uses) - LISTED_MAX),
         "copies": copies[:LISTED_MAX],
         "copies_more": max(0, len(copies) - LISTED_MAX),
         "onward": onward,
@@ -318,6 +318,36 @@ def collect_asset_uses(core: CoalitionCore, name: str, period: Period) -> Iterat
             *_describe_unreported_transfers(core),
         ],
     }
+
+
+def _find_derived_uses(
+    core: CoalitionCore, asset: str, versions: dict[bytes, str], period: Period
+) -> Generator[None, None, list[DerivedUse]]:
+    """Find other members' steps that read a table that was derived from these versions."""
+    if all(coalition.is_sole_member for coalition in core.coalitions):
+        return []
+
+    # Collect the derived versions of each table, in each coalition.
+    derived = defaultdict[tuple[CoalitionCore, str], set[bytes]](set)
+    for batch in _iter_descendant_batches(core, versions):
+        for descendant in batch:
+            if descendant.body.asset != asset and not descendant.core.is_sole_member:
+                derived[descendant.core, descendant.body.asset].add(descendant.row.id)
+        yield None
+
+    # Count the readers of those versions as for the asset itself.
+    uses = list["DerivedUse"]()
+    for (holder, table), ids in derived.items():
+        readers = set[int]()
+        for page in batched(ids, BATCH_SIZE, strict=False):
+            readers |= holder.store.find_reader_row_numbers(page)
+            yield None
+        collector = _UsesCollector(holder, _UsesTarget(table, version_ids=frozenset(ids)), period)
+        yield from collector.add_readers(readers)
+        for use in collector.rows.values():
+            if use["member"] != core.identity.member:
+                uses.append({**use, "source": table})
+    return sorted(uses, key=lambda row: (row["last"], row["source"], row["asset"]), reverse=True)
 
 
 def _find_onward_deliveries(
@@ -378,9 +408,10 @@ class _UsesCollector:
         self._unhashed_count = 0
         """The number of versions whose records have no content hash."""
         self._counted: set[tuple[bytes, str]] = set()
-        """An `(intent, output asset)` pair for each output that was derived from the asset."""
+        """An `(intent, output asset)` pair for each output that was derived from the asset in the time range."""
         self._requests: dict[bytes, RecordRow | None] = {}
-        """The intents that read the asset. The value is `None` if the intent has a result or is outside the time range.
+        """The intents that read the asset. The value is `None` if the intent has been counted, or wasn't open in the
+        time range.
         """
         self._unconfirmed: dict[bytes, bool] = {}
         """For each intent that isn't known to have started, whether its step was sent the asset's keys or files."""
@@ -461,46 +492,67 @@ class _UsesCollector:
             "basis": get_basis("copy", is_own_record=writer == self._core.identity.member),
         }
 
-    def add_reader(self, row: RecordRow) -> None:
-        """Add an intent or a materialization record that has a version of the asset among its inputs."""
-        if row.kind == "intent":
-            self._requests[row.id] = row if row.at in self._period else None
-        else:
-            self._add_result(row)
+    def add_readers(self, row_numbers: Iterable[int]) -> Iterator[None]:
+        """Add the intents and materialization records that have a version of the asset among their inputs."""
+        for page in batched(sorted(row_numbers), BATCH_SIZE, strict=False):
+            for row in self._core.store.get_by_row_numbers(page):
+                if row.kind != "intent":
+                    self._add_result(row)
+                else:
+                    self._requests[row.id] = row if self._may_be_active(row) else None
+            yield
+        yield from self._add_steps_without_result()
+
+    def _may_be_active(self, request: RecordRow) -> bool:
+        """Check whether an intent was open at some point in the time range. Its permit can be renewed until then."""
+        if request.at >= self._period.since:
+            return request.at in self._period
+        intent = request.read_body(Intent)
+        return intent is not None and intent.expires >= self._period.since
 
     def _add_result(self, row: RecordRow) -> None:
         version = row.read_body(MaterializationRecord)
         header = row.read_header()
         if version is None or header is None or header.outcome not in ("promoted", "staged"):
             return
-        if self._requests.get(version.intent) is not None:
+        if version.intent not in self._requests:
+            if row.member == self._core.identity.member:
+                self._results_without_intent[version.intent] = row.at
+        elif row.at >= self._period.since:
             # Drop the intent's record, because it is no longer needed and intents are often large.
             self._requests[version.intent] = None
-        elif version.intent not in self._requests and row.member == self._core.identity.member:
-            self._results_without_intent[version.intent] = row.at
         key = (version.intent, version.asset)
-        if key in self._counted or not self._target.includes_any(version.inputs):
+        if (
+            key in self._counted
+            or row.at not in self._period
+            or not self._target.includes_any(version.inputs)
+        ):
             return
         self._counted.add(key)
-        if row.at in self._period:
-            purpose = header.governance.purpose if header.governance is not None else ""
-            self._count_use(row, version.intent, version.metering.authority, purpose, version.asset)
+        purpose = header.governance.purpose if header.governance is not None else ""
+        self._count_use(
+            row.member, [row.at], version.intent, version.metering.authority, purpose, version.asset
+        )
 
-    def add_steps_without_result(self) -> Iterator[None]:
+    def _add_steps_without_result(self) -> Iterator[None]:
         """Add the steps that may have read the asset, but for which this node has no materialization record."""
         done = {intent for intent, _ in self._counted}
         open_requests = [row for row in self._requests.values() if row is not None and row.id not in done]
         version_ids = self._target.version_ids or self._versions
         for number, row in enumerate(open_requests):
             intent_body = row.read_body(Intent)
-            if intent_body is not None and may_have_read_inputs(self._core, row):
+            times = [at for at in list_active_times(self._core, row.id, row.member) if at in self._period]
+            if row.at in self._period:
+                times.append(row.at)
+            if times and intent_body is not None and may_have_read_inputs(self._core, row):
                 is_confirmed = has_started(self._core, row.id, row.member)
                 for group in intent_body.classes:
                     if not group.collect_input_ids().isdisjoint(version_ids):
                         if not is_confirmed:
                             self._unconfirmed[row.id] = False
                         self._count_use(
-                            row,
+                            row.member,
+                            times,
                             row.id,
                             intent_body.credential,
                             intent_body.purpose,
@@ -523,7 +575,8 @@ class _UsesCollector:
 
     def _count_use(
         self,
-        row: RecordRow,
+        member: str,
+        times: Sequence[int],
         intent: bytes,
         authority: bytes,
         purpose: str,
@@ -536,28 +589,29 @@ class _UsesCollector:
         if is_site_response_asset(asset):
             asset = "/".join([*split_asset_name(asset)[:-1], "*"])
         # Group by person instead of by credential, because a person may have had several credentials.
-        use = self.rows.get(key := (row.member, who, purpose, asset))
+        use = self.rows.get(key := (member, who, purpose, asset))
         if use is None:
             use = self.rows[key] = {
                 "who": who,
                 "kind": kind,
-                "member": row.member,
+                "member": member,
                 "purpose": purpose,
                 "asset": asset,
                 "steps": 0,
                 "without_result": 0,
                 "unconfirmed": 0,
-                "basis": get_basis("use", is_own_record=row.member == self._core.identity.member),
-                "first": row.at,
+                "basis": get_basis("use", is_own_record=member == self._core.identity.member),
+                "first": min(times),
                 "last": 0,
                 "intent": "",
             }
         use["steps"] += 1
         use["without_result"] += without_result
         use["unconfirmed"] += not is_confirmed
-        use["first"] = min(use["first"], row.at)
-        if row.at >= use["last"]:
-            use["last"], use["intent"] = row.at, intent.hex()
+        use["first"] = min(use["first"], *times)
+        if max(times) >= use["last"]:
+            use["last"] = max(times)
+            use["intent"] = intent.hex()
 
     def iter_caveats(self, copies: Iterable[PartnerCopy]) -> Iterator[str]:
         """Yield sentences that warn about possible uses for which this node has no record."""
@@ -589,6 +643,8 @@ class _UsesCollector:
             yield "A partner's node that runs Comity 0.8.0 or earlier doesn't report which queries of its agents ran."
         if self.keys.list_holders() and writer != self._core.identity.member:
             yield "Only the writer's node has the complete list of who received a key."
+        if any(use["member"] != self._core.identity.member for use in self.rows.values()):
+            yield "Reads of a partner's derived table are listed only if this node has received that table's record."
         partners = sorted({_format_partner(row["to"]) for row in copies})
         if partners:
             yield (
@@ -620,9 +676,7 @@ def may_have_read_inputs(core: CoalitionCore, request: RecordRow) -> bool:
     own_votes = (row for row in about if row.kind == "vote" and row.member == core.identity.member)
     votes = filter(None, (row.read_body(Vote) for row in own_votes))
     newest = max(votes, key=lambda vote: vote.t, default=None)
-    return newest is not None and any(
-        judgement.outcome.mode in ("execute", "restrict") for judgement in newest.judgements
-    )
+    return newest is not None and is_permitting_vote(newest)
 
 
 # Derived assets

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import time
+
 import pytest
 
 from agents import create_agent, update_node_config
 from audit_scenario import read_decision_rows
 from comity.libraries.os_utils.memory_folder import MEMORY_VARIABLE
+from comity.node.client.step_schemas import StartRequest
 from comity.node.core import extract_reports
 from comity.protocol.decision_inputs.extracts import get_extract_source
+from comity.protocol.serialization.toml_values import format_utc_timestamp
 from command_line import run_comity
 from node_barrier import settle
 from overview_data import fetch_overview, start_web_ui
@@ -16,6 +20,7 @@ from partner_reads import QUERY, create_partner_agent, remove_key_row
 from script_clinic import run_copy_step
 from sealed_study import RELEASED, UNSEALED_POLICY
 from shared_study import create_shared_study
+from shifted_clock import ShiftedClock
 from study_coalitions import INSTITUTE, NORTH, run_study_harness, wait_until_truthy
 
 pytestmark = pytest.mark.slow_file
@@ -67,6 +72,8 @@ def test_owner_sees_the_key_and_the_extract_only_after_the_query(harness):
         ("execute", "served", "stated", ""),
         ("key_sent", "", "observed", INSTITUTE),
     }
+    # The owner can't tell which run got a key, because a later run can resume the intent.
+    assert [row["run"] for row in rows if row["outcome"] == "key_sent"] == [""]
     assert verify(report).json["rows_unproved"] == 0
     assert "has no row" in str(verify(remove_key_row(report, north), status=1).json)
 
@@ -99,6 +106,32 @@ def test_owner_sees_an_extract_of_a_derived_table(harness):
         ("", 1, 1),
         (f"{INSTITUTE}/pooled", 2, 1),
     ]
+    (use,) = study.north.comity("uses", "released")["derived_uses"]
+    assert (use["source"], use["kind"], use["steps"]) == (f"{INSTITUTE}/pooled", "agent", 1)
+    assert use["who"].removeprefix("spiffe://") in study.north.run_for_output("uses", "released")
+
+
+@pytest.mark.parametrize("reader", ["north", "institute"])
+def test_since_includes_a_step_whose_permit_was_renewed(harness, monkeypatch, reader):
+    clock = ShiftedClock(monkeypatch)
+    study = create_shared_study(harness)
+    study.release()
+    member = getattr(study, reader)
+    request = member.build_step_request("pooled", RELEASED)
+    first = member.bridge.submit_step(request)
+    clock.second = 1_200
+    since = format_utc_timestamp(int(time.time()) - 60)
+    assert not study.north.comity("uses", "released", "--since", since)["uses"]
+
+    renewed = member.bridge.submit_step(request)
+    assert renewed.intent == first.intent
+    assert renewed.permit != first.permit
+    if reader == "north":
+        member.bridge.start_output(StartRequest(renewed.intent, "pooled"))
+    settle()
+    (use,) = study.north.comity("uses", "released", "--since", since)["uses"]
+    assert (use["intent"], use["steps"]) == (first.intent, 1)
+    assert format_utc_timestamp(use["first"]) >= since
 
 
 def test_owner_is_told_that_an_unconfirmed_step_got_a_key(harness, monkeypatch):

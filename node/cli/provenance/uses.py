@@ -32,6 +32,7 @@ _KEY_ROLE_LABELS: Final = {
     "look": "to view the data",
 }
 _BASIS_LABELS: Final = {"observed": "observed", "stated": "stated by a partner"}
+_USE_HEADERS: Final = ("WHO", "PURPOSE", "OUTPUT", "STEPS", "LAST USED", "BASIS")
 _READ_PROGRESS_LABEL: Final = "reading records"
 
 app = create_command_group()
@@ -72,10 +73,10 @@ def uses(
     writes, and by purpose. Your own steps count from when they start. A partner's step is listed as soon as it
     may have been permitted, and is marked "not known to have started" until your node has a record that it did.
 
-    In addition to the steps that used the asset, the output lists the copies and tables that partners
-    received or forwarded, the deliveries of `comity export`, the approvers who viewed the rows, and the
-    recipients of decryption keys. Each use, copy, and delivery shows its basis: Comity observed it, or a
-    partner stated it.
+    In addition to the steps that used the asset, the output lists partners' uses of tables that were derived from it,
+    the copies and tables that partners received or forwarded, the deliveries of `comity export`, the approvers who
+    viewed the rows, and the recipients of decryption keys. Each use, copy, and delivery shows its basis: Comity
+    observed it, or a partner stated it.
 
     The output is based only on the local node's records, and ends with a list of the kinds of use that those
     records cannot show. Ungoverned steps, steps in audit mode, and reads that bypass Comity are not recorded.
@@ -102,7 +103,7 @@ def _print_uses(out: Console, uses: AssetUses, own_member: str) -> None:
     rows = (_format_use_row(use, own_member) for use in uses["uses"])
     print_table(
         out,
-        ("WHO", "PURPOSE", "OUTPUT", "STEPS", "LAST USED", "BASIS"),
+        _USE_HEADERS,
         rows,
         f"This node has no recorded uses of {slot}.",
     )
@@ -115,6 +116,7 @@ def _print_uses(out: Console, uses: AssetUses, own_member: str) -> None:
             '"Without a result" means that one of your steps wrote nothing, or that this node has not'
             " received a partner's result."
         )
+    _print_derived_uses(out, uses, own_member)
     _print_partner_copies(out, uses, own_member)
     for delivery in uses["onward"]:
         out.print(
@@ -147,6 +149,22 @@ def _print_uses(out: Console, uses: AssetUses, own_member: str) -> None:
             f" {_KEY_ROLE_LABELS[recipient['role']]}, most recently at {format_time(recipient['last'])}."
         )
     _print_coverage_gaps(out, uses["unknown"])
+
+
+def _print_derived_uses(out: Console, uses: AssetUses, own_member: str) -> None:
+    if uses["derived_uses"]:
+        out.print("Partners' uses of derived tables:")
+        rows = (
+            (shorten_asset_name(use["source"], own_member), *_format_use_row(use, own_member))
+            for use in uses["derived_uses"]
+        )
+        print_table(out, ("TABLE", *_USE_HEADERS), rows, "")
+    if uses["derived_uses_more"]:
+        out.print(f"{uses['derived_uses_more']} older uses of derived tables are not shown.")
+    if any(use["member"] == own_member for use in uses["uses"]):
+        out.print(
+            "Your own steps that read only derived tables are not listed. To see their outputs, add --downstream."
+        )
 
 
 def _format_basis(row: Mapping[str, object]) -> str:
