@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import fcntl
 import os
-from collections.abc import Generator, Iterable
+from collections.abc import Generator, Iterable, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
@@ -51,6 +51,7 @@ class SignedDraftEntry(msgspec.Struct, frozen=True):
             draft counts as signed even if `here` is false.
         files: the files that the signature was written to.
         sent: whether the signature was submitted to the node, which forwards it to other members.
+        replaced: the earlier drafts from this node directory that this one replaced, oldest first.
     """
 
     draft: str
@@ -58,6 +59,7 @@ class SignedDraftEntry(msgspec.Struct, frozen=True):
     here: bool = False
     files: tuple[str, ...] = ()
     sent: bool = False
+    replaced: tuple[SignedDraftEntry, ...] = ()
 
 
 def record_signed_draft(
@@ -109,7 +111,7 @@ def record_signed_draft(
                 else f"Finish signing the first draft. Remove its entry from {path} only if every copy of"
                 " that draft has been destroyed."
             )
-            if not stored_entry.sent:
+            if not any(entry.sent for entry in _list_entries(stored_entry)):
                 fix += (
                     " If your signature has never left this machine, you can withdraw it with: comity"
                     f" coalition sign {stored_entry.draft[:16]} --undo --home {home.quoted_path}"
@@ -124,12 +126,11 @@ def record_signed_draft(
             new_entry = replace(
                 new_entry, files=tuple(dict.fromkeys((*new_entry.files, str(file.absolute()))))
             )
-        # An earlier draft from this node directory may already have been sent, so a replacement is marked as sent and
-        # can never be undone.
+        # The earlier drafts are still signed, so they count again if the replacement is withdrawn.
         is_replaced = stored_entry.draft != new_entry.draft
-        _write_signed_drafts(
-            path, signed | {previous_epoch.hex(): replace(new_entry, sent=new_entry.sent or is_replaced)}
-        )
+        if is_replaced:
+            new_entry = _combine_entries([*_list_entries(stored_entry), new_entry])
+        _write_signed_drafts(path, signed | {previous_epoch.hex(): new_entry})
         return is_replaced
 
 
@@ -161,10 +162,22 @@ def mark_signature_sent(home: NodeDirectory, draft: SignedRecord) -> None:
     if path.exists():
         with _lock_signed_drafts(path):
             signed = _read_signed_drafts(path)
-            sent = {
-                k: replace(entry, sent=True) for k, entry in signed.items() if entry.draft == draft.id.hex()
-            }
-            _write_signed_drafts(path, signed | sent)
+            for previous_epoch, latest in signed.items():
+                entries = [
+                    replace(entry, sent=True) if entry.draft == draft.id.hex() else entry
+                    for entry in _list_entries(latest)
+                ]
+                signed[previous_epoch] = _combine_entries(entries)
+            _write_signed_drafts(path, signed)
+
+
+def _list_entries(latest: SignedDraftEntry) -> list[SignedDraftEntry]:
+    """Return the entries for all drafts of one epoch that are signed, oldest first."""
+    return [*latest.replaced, replace(latest, replaced=())]
+
+
+def _combine_entries(entries: Sequence[SignedDraftEntry]) -> SignedDraftEntry:
+    return replace(entries[-1], replaced=tuple(entries[:-1]))
 
 
 def find_unsent_signature(home: NodeDirectory, member: str, file_or_id: Path | str) -> tuple[str, list[Path]]:
@@ -178,11 +191,13 @@ def find_unsent_signature(home: NodeDirectory, member: str, file_or_id: Path | s
             sent.
     """
     id_prefix = file_or_id if isinstance(file_or_id, str) else _read_latest_epoch_id(file_or_id)
-    matches = [
-        entry
-        for entry in _read_signed_drafts(home.signed_successors).values()
-        if id_prefix and entry.draft.startswith(id_prefix)
-    ]
+    matches = list[SignedDraftEntry]()
+    for latest in _read_signed_drafts(home.signed_successors).values():
+        matches += (
+            entry for entry in _list_entries(latest) if id_prefix and entry.draft.startswith(id_prefix)
+        )
+    if not matches and isinstance(file_or_id, Path) and _is_own_ballot_draft(file_or_id, member):
+        matches = [SignedDraftEntry(id_prefix, member)]
     if len(matches) != 1:
         raise ConfigError(
             f"{file_or_id}: this node directory has no recorded signature by {member} that uniquely matches this"
@@ -214,8 +229,19 @@ def find_unsent_signature(home: NodeDirectory, member: str, file_or_id: Path | s
     ]
 
 
-def undo_signature(home: NodeDirectory, draft: str, files: Iterable[Path]) -> None:
+def _is_own_ballot_draft(path: Path, member: str) -> bool:
+    """Check whether a file contains a draft by `member` that has no entry because it needs a ballot."""
+    with suppress(ConfigError):
+        draft = read_coalition_file(path).draft
+        return draft is not None and draft.header.member == member and requires_ballot(draft)
+    return False
+
+
+def undo_signature(home: NodeDirectory, draft: str, files: Iterable[Path]) -> str:
     """Withdraw an unsent signature by deleting the draft's signed files and then its tracking entry.
+
+    Returns:
+        The ID of another draft of the same epoch that is still signed, or an empty string.
 
     Raises:
         `ConfigError`: if the signature has been sent in the meantime, or the tracking file can't be saved.
@@ -223,7 +249,13 @@ def undo_signature(home: NodeDirectory, draft: str, files: Iterable[Path]) -> No
     path = home.signed_successors
     with _lock_signed_drafts(path):
         signed = _read_signed_drafts(path)
-        if any(entry.sent for entry in signed.values() if entry.draft == draft):
+        previous_epoch = ""
+        entries = list[SignedDraftEntry]()
+        for key, latest in signed.items():
+            if any(entry.draft == draft for entry in _list_entries(latest)):
+                previous_epoch = key
+                entries = _list_entries(latest)
+        if any(entry.sent for entry in entries if entry.draft == draft):
             raise ConfigError(
                 f"Can't withdraw your signature from draft {draft[:16]}, because the signature was just"
                 " submitted to the node."
@@ -231,9 +263,11 @@ def undo_signature(home: NodeDirectory, draft: str, files: Iterable[Path]) -> No
         for file in files:
             file.unlink(missing_ok=True)
             sync_folder(file.parent)
-        _write_signed_drafts(
-            path, {previous_epoch: entry for previous_epoch, entry in signed.items() if entry.draft != draft}
-        )
+        signed.pop(previous_epoch, None)
+        if remaining := [entry for entry in entries if entry.draft != draft]:
+            signed[previous_epoch] = _combine_entries(remaining)
+        _write_signed_drafts(path, signed)
+        return remaining[-1].draft if remaining else ""
 
 
 def _read_latest_epoch_id(path: Path) -> str:

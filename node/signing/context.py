@@ -11,7 +11,9 @@ from __future__ import annotations
 
 import base64
 import getpass
+import hmac
 import os
+import secrets
 import sys
 import time
 from dataclasses import dataclass, field, replace
@@ -256,17 +258,19 @@ class SigningContext:
             self._find_default_organization_key(coalition) if key is None else self.resolve_key_location(key)
         )
         if isinstance(path, SigningDevice):
-            return SigningIdentity(
-                self.read_config().member, path, load_or_create_salt_secret(self.home), coalition=coalition
+            salt_key = load_or_create_salt_secret(self.home)
+            return _vary_salts(
+                SigningIdentity(self.read_config().member, path, salt_key, coalition=coalition)
             )
         if not path.exists():
             raise ConfigError(
                 f"The organization key was not found at {path}. Use --organization-key to specify the key"
                 " file, `-` for standard input, or a pkcs11: or command: key address."
             )
-        return load_signing_identity(
+        identity = load_signing_identity(
             path, self.read_config().member, coalition=coalition, passphrase=self.passphrase
         )
+        return _vary_salts(identity)
 
     def format_key_option(self) -> str:
         """Return the option to append to a suggested command if the node directory has no organization key."""
@@ -333,7 +337,7 @@ class SigningContext:
         )
         if identity.signer.public_key != body.key:
             raise ConfigError(f"The key {key} doesn't match the credential for {body.subject}.")
-        return identity
+        return _vary_salts(identity)
 
     def load_credential(self, named: str) -> SignedRecord:
         """Load a credential from a file, or look it up on your node by its full or abbreviated ID.
@@ -609,3 +613,11 @@ def qualify_subject(member: str, text: str) -> str:
             " subjects."
         )
     return spiffe_id
+
+
+def _vary_salts(identity: SigningIdentity) -> SigningIdentity:
+    """Return an identity whose records differ from those of any other command.
+
+    A command that is repeated within a second would otherwise sign the same record, which may have been withdrawn.
+    """
+    return replace(identity, salt_key=hmac.digest(identity.salt_key, secrets.token_bytes(), "sha256"))

@@ -312,7 +312,11 @@ def undo_unsent_signature(at: SigningOptions, target: Path, *, yes: bool) -> Non
         )
     if not yes:
         require_confirmation(f"Continue only if {safety_condition}. Withdraw the signature?")
-    undo_signature(signing.home, draft, files)
+    remaining = undo_signature(signing.home, draft, files)
     deleted = f" and deleted {', '.join(map(str, files))}" if files else ""
-    line = f"Withdrew your signature from draft {draft[:16]}{deleted}. You can now sign a different draft."
+    line = f"Withdrew your signature from draft {draft[:16]}{deleted}."
+    if remaining:
+        line += f" Your signature on draft {remaining[:16]} of the same epoch still stands."
+    else:
+        line += " You can now sign a different draft."
     show_lines({"draft": draft, "deleted": list(map(str, files))}, at.as_json, line)
