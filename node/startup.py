@@ -378,7 +378,7 @@ def build_core(
         )
     except VerificationError as exc:
         raise ConfigError(f"{directory.home.coalition} failed verification: {exc}") from exc
-    core.coalitions.node_state = NodeState(node_database)
+    core.coalitions.node_state = NodeState(node_database, (store, clock))
     core.coalitions.first_joined = None if directory.home.coalition_dir_name else core
     core.was_disk_reverted, core.key_renewal_command = has_stopped, format_renew_command(directory.home)
     admission = core.admit_records(record for record in file.records if record.header.kind != "epoch")

@@ -48,8 +48,8 @@ def build_disk_reverted_error(renewal_command: str) -> RequestRefusedError:
     `renewal_command` is the command that the operator must run to resolve the problem.
     """
     text = (
-        "This node has stopped signing because its disk was reverted to an earlier state. Its store is"
-        " missing records that it previously signed."
+        "This node has stopped signing because its disk was reverted to an earlier state. A store is"
+        " missing records that the node previously signed, or store-node.sqlite3 is an old copy."
     )
     return RequestRefusedError(
         "store_set_back", text, 409, f"The operator must run `{renewal_command}` and restart the node."

@@ -37,7 +37,13 @@ from comity.node.node_dir.private_files import OWNER_ONLY, read_file, require_no
 from comity.node.node_dir.sealing_secrets import build_sealing_backup_files, install_backed_up_secrets
 from comity.node.retention_rules import FILES, find_file_retention_rule
 from comity.node.signing.context import now
-from comity.node.store.snapshot import check_store_integrity, hold_store_snapshot, write_store_snapshot
+from comity.node.store.snapshot import (
+    check_store_integrity,
+    delete_fact,
+    hold_store_snapshot,
+    write_store_snapshot,
+)
+from comity.node.store.state_rows import REVISION_FACT_NAME
 from comity.protocol.errors import ConfigError, StoreError
 
 MANIFEST_NAME: Final = "backup.json"
@@ -207,6 +213,8 @@ def _copy_databases(home: NodeDirectory, config: Config, folder: Path, on_progre
             if (store := coalition_home.resolve_store_path(config.store)).exists():
                 store_copies.append(folder / coalition_home.store.name)
                 write_store_snapshot(store, store_copies[-1])
+                # The store may have advanced since the other snapshot began, which would look like a revert.
+                delete_fact(store_copies[-1], REVISION_FACT_NAME)
 
     on_progress("verifying the copy")
     for copy in folder.glob("*.sqlite3"):

@@ -1,4 +1,4 @@
-"""Detects that a node's disk was reverted to an earlier state, by inspecting the node's record databases.
+"""Detects that a node's disk was reverted to an earlier state, by inspecting the node's databases.
 
 After a revert, the node must switch to a new signing key. The switch is recorded as if the node had been restored from
 a backup.
@@ -15,7 +15,8 @@ from comity.node.maintenance.restores import record_restore
 from comity.node.node_dir.config import Config
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.restore_history import read_restores
-from comity.node.store.snapshot import open_read_only
+from comity.node.store.snapshot import open_read_only, read_facts
+from comity.node.store.state_rows import REVERT_FACT_PREFIX, REVISIONS_PER_SECOND
 from comity.protocol.errors import StoreError
 
 _STOPPED_LOG_QUERY: Final = """
@@ -41,6 +42,12 @@ def _read_stopped_logs(home: NodeDirectory, config: Config) -> list[tuple[str, b
             open_read_only(coalition_home.resolve_store_path(config.store)) as connection,
         ):
             logs += connection.execute(_STOPPED_LOG_QUERY)
+    # A reverted node-wide database stops the key in the same way.
+    with suppress(StoreError):
+        for name, value in read_facts(home.resolve_node_database_path(config.store)).items():
+            if name.startswith(REVERT_FACT_PREFIX):
+                key, revision = value.split()
+                logs.append((name, bytes.fromhex(key), int(revision) // REVISIONS_PER_SECOND))
     return logs
 
 

@@ -2,23 +2,34 @@
 
 The database has the same schema as a coalition's store, and uses only the node-wide tables. Two facts show whether it
 has been lost. The database gets `READY_FACT` in the transaction that fills it, and after that, every coalition's store
-gets `MIGRATED_FACT`. If a store has its fact and the database doesn't, the node refuses to start.
+gets `MIGRATED_FACT`. If a store has its fact and the database doesn't, the node refuses to start. If a store has seen a
+newer revision than the database's, an old copy was put back, which `disk_revert.py` treats as a reverted disk.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import Final
 
+from comity.attestation.authority.signing import compute_key_id
+from comity.node.coalition.cards import read_card
+from comity.node.core.node_state import read_revision
 from comity.node.maintenance.state_migration import copy_node_rows, finish_migration, is_migrated
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.store.lock import StoreInUseError, StoreLock
 from comity.node.store.queries import Store
-from comity.node.store.snapshot import check_store_integrity, has_fact
-from comity.node.store.state_rows import MIGRATED_FACT, READY_FACT, REPLACEMENT_FACT, FactRow
+from comity.node.store.snapshot import check_store_integrity, has_fact, read_facts
+from comity.node.store.state_rows import (
+    MIGRATED_FACT,
+    READY_FACT,
+    REPLACEMENT_FACT,
+    REVERT_FACT_PREFIX,
+    REVISION_FACT_NAME,
+    FactRow,
+)
 from comity.node.store.translated_errors import StoreErrorTranslator
 from comity.protocol.errors import ConfigError, StoreError
 
@@ -55,10 +66,28 @@ def open_node_database(make_store: Callable[[Path], Store], home: NodeDirectory,
             except (StoreError, ValueError) as exc:
                 raise StoreError(f"Cannot open the node-wide database ({exc}). {RECOVERY_ADVICE}") from exc
             if is_ready:
+                _detect_revert(database, home, configured)
                 undo.pop_all()
                 return database
     _create_database(make_store, home, configured, accepts_loss=False)
     return make_store(path)
+
+
+def _detect_revert(database: Store, home: NodeDirectory, configured: Path) -> None:
+    """Mark the database as reverted if a coalition's store has seen a newer revision."""
+    revision = read_revision(database)
+    newest = 0
+    for coalition in home.list_coalitions_including_damaged():
+        # A store that can't be read is reported when its coalition is opened.
+        with suppress(StoreError):
+            facts = read_facts(coalition.resolve_store_path(configured))
+            newest = max(newest, int(facts.get(REVISION_FACT_NAME, 0)))
+    if newest > revision:
+        key = compute_key_id(read_card(home.card).node_key)
+        with database.open_batch(durable=True):
+            database.save(FactRow(f"{REVERT_FACT_PREFIX}{newest}", f"{key.hex()} {revision}"))
+            database.save(FactRow(REVISION_FACT_NAME, str(newest)))
+            database.save(REPLACEMENT_FACT)
 
 
 def _create_database(
@@ -109,6 +138,9 @@ def _create_database(
             copy_node_rows(database, stores)
             if problem or lost or was_replaced:
                 database.save(REPLACEMENT_FACT)
+            database.save(
+                FactRow(REVISION_FACT_NAME, str(max(map(read_revision, stores.values()), default=0)))
+            )
             database.save(READY_FACT)
         for coalition, store in stores.items():
             finish_migration(database, coalition, store)

@@ -62,11 +62,22 @@ def hold_store_snapshot(store: Path, target: Path) -> Generator[None]:
 
 
 def has_fact(store: Path, fact: FactRow) -> bool:
-    """Check whether a store's file has a fact about itself. A file without tables has none."""
+    return fact.name in read_facts(store)
+
+
+def read_facts(store: Path) -> dict[str, str]:
+    """Return the facts that a store's file has about itself. A file without tables has none."""
     with open_read_only(store) as connection:
         if not connection.execute("PRAGMA table_info(facts)").fetchall():
-            return False
-        return bool(connection.execute("SELECT 1 FROM facts WHERE name = ?", (fact.name,)).fetchall())
+            return {}
+        return dict(connection.execute("SELECT name, value FROM facts"))
+
+
+def delete_fact(copy: Path, name: str) -> None:
+    """Delete a fact from a copy of a store, which no other connection may have open."""
+    if name in read_facts(copy):
+        with StoreErrorTranslator(copy), closing(sqlite3.connect(copy)) as connection, connection:
+            connection.execute("DELETE FROM facts WHERE name = ?", (name,))
 
 
 def check_store_integrity(store: Path) -> None:

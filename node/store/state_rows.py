@@ -55,6 +55,14 @@ MIGRATED_FACT: Final = FactRow("node_state_moved", "1")
 """Marks a coalition's store that relies on a node-wide database, and has no node-wide rows of its own."""
 REPLACEMENT_FACT: Final = FactRow("replacement", "1")
 """Marks a database that was created after node-wide rows had been lost."""
+REVISION_FACT_NAME: Final = "node_state_revision"
+"""The fact whose number grows with each change to the node-wide rows that protect data. A coalition's store gets the
+number after the node-wide database, so a higher number in a store shows that the database was reverted.
+"""
+REVISIONS_PER_SECOND: Final = 1_000_000
+"""A revision is at least its time multiplied by this number, which shows when a reverted database was last current."""
+REVERT_FACT_PREFIX: Final = "reverted "
+"""Starts the name of a fact that marks a reverted node-wide database. Its value is the node's key ID and a revision."""
 
 
 class VerifiedProgressRow(TableRow, frozen=True):
@@ -316,6 +324,43 @@ class DeliveryRow(TableRow, frozen=True):
     version: bytes
     record: bytes
     details: bytes
+
+
+class RecipientRow(NodeRow, frozen=True):
+    """One revision of a recipient's entry, as JSON. See `node/derived_state/recipients.py`.
+
+    Attributes:
+        is_removed: 1 if the revision removes the recipient, in which case `entry` repeats its last entry.
+        restore: identifies the node's latest restore at the time, or is empty.
+        salt, record: the salt of the entry's digest, and the ID of the observation that contains that digest.
+    """
+
+    table = "recipients"
+    key: str
+    revision: int
+    at: int
+    is_removed: int
+    restore: str
+    salt: bytes
+    record: bytes
+    entry: bytes
+
+
+class AttemptRow(NodeRow, frozen=True):
+    """An `Attempt` to send an export, as JSON. See `node/derived_state/export_attempts.py`.
+
+    Attributes:
+        name: the hex ID of the version or, if the attempt didn't get that far, the ID of the run.
+        number: the position among the export's attempts, because `at` has whole seconds.
+    """
+
+    table = "attempts"
+    asset: str
+    name: str
+    at: int
+    number: int
+    status: str
+    attempt: bytes
 
 
 class RecipientChangeRow(TableRow, frozen=True):

@@ -26,6 +26,7 @@ from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.run import read_node_directory, run_node
 from comity.node.store import state_rows
 from comity.node.store.queries import Store
+from comity.node.store.snapshot import write_store_snapshot
 from comity.protocol.errors import StoreError
 from command_line import run_comity
 from direct_uploads import EXPORT, GOOD, DirectWrite, get_error_code, to_parquet
@@ -247,6 +248,40 @@ def test_node_refuses_to_start_without_its_state_until_it_is_replaced(study, tmp
     assert b'"people"' in NodeDirectory(north.home).protected_relations.read_bytes()
     DirectWrite(north.bridge).upload(to_parquet(GOOD)).record()
     assert study.read().equals(GOOD)
+
+
+def test_old_copy_of_the_database_counts_as_a_reverted_disk(study, tmp_path):
+    north = study.north
+    path = NodeDirectory(north.home).node_database
+    write_store_snapshot(path, tmp_path / "old")
+    create_state(study)
+    study.harness.restart(north)
+    assert_state_is_enforced(study)
+
+    north.stop()
+    path.write_bytes((tmp_path / "old").read_bytes())
+    for _ in range(2):
+        study.harness.start(north)
+        with pytest.raises(NodeError) as raised:
+            build_model(north, "shop_orders", "orders")
+        assert raised.value.code == "store_set_back"
+        north.stop()
+
+    assert north.comity("key", "renew")["set_back"]
+    start(study)
+    north.comity("node", "restore", "--confirm")
+    build_model(north, "shop_orders", "orders")
+    assert list_protected_tables(north) == ["orders", "people"]
+
+
+def test_backup_during_a_write_does_not_count_as_a_reverted_disk(study, monkeypatch):
+    def build_before_each_copy(store, target):
+        build_model(study.north, "shop_people")
+        write_store_snapshot(store, target)
+
+    monkeypatch.setattr(backup, "write_store_snapshot", build_before_each_copy)
+    restore_node(study.harness, study.north, back_up_node(study.north))
+    build_model(study.north, "shop_orders", "orders")
 
 
 def test_backup_has_the_state_as_of_its_records(study, monkeypatch):
