@@ -1,13 +1,16 @@
-"""Decides which records show that data left an organization, and on whose word.
+"""Decides which records show that data left an organization, on whose word, and how its recipient is named.
 
 The functions are pure, so that audit reports can apply the same rules as the web UI and `comity uses`.
 """
 
 from __future__ import annotations
 
-from typing import Final, Literal, TypeAlias
+from collections.abc import Iterable
+from typing import Final, Literal, NamedTuple, TypeAlias
 
 from comity.attestation.state_machines.releases import MEMBER, RELEASED_TO, is_fetch_permission_only
+from comity.node.client.recipient_schemas import PublishedRecipient
+from comity.node.derived_state.locations import get_directory, is_within
 from comity.protocol.bodies.execution import Observation, PartitionGroup, ShareRelease
 from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.pooling.records import OFFER_EXTRACT_MEDIA_TYPE, is_site_response_asset
@@ -20,6 +23,40 @@ How: TypeAlias = Literal[
 Basis: TypeAlias = Literal["observed", "stated", "declared"]
 BASES: Final[tuple[Basis, ...]] = ("observed", "stated", "declared")
 """From strongest to weakest: Comity observed the disclosure, a partner stated it, or the policy declares it."""
+
+
+class RecipientName(NamedTuple):
+    """How views name whoever got a file. They count distinct values of `name`, so one vendor's entries count once.
+
+    Attributes:
+        kind: whether `name` is from `recipients.toml`, is a policy's `declared_recipient`, or is a directory.
+        key: the key of the entry in `recipients.toml`, if `kind` is `recipient`.
+    """
+
+    kind: Literal["recipient", "declared", "destination"]
+    name: str
+    key: str = ""
+
+
+def name_delivery_recipient(
+    destination: str, recipients: Iterable[PublishedRecipient], *, key: str = "", declared: str = ""
+) -> RecipientName:
+    """Name the recipient of a file that `comity export` sent or may have sent. The file's own name is never used.
+
+    `key` is the recipient in the file's attempt, and `declared` is the `declared_recipient` of the file's version.
+    A file without a `key`, such as one from before its recipient was published, is matched by its location.
+    """
+    found = [
+        each
+        for each in recipients
+        if (each.entry.key == key if key else is_within(destination, each.entry.to))
+    ]
+    if found:
+        entry = min(found, key=lambda each: (each.state == "removed", -each.published_at)).entry
+        return RecipientName("recipient", entry.name, entry.key)
+    if declared:
+        return RecipientName("declared", declared)
+    return RecipientName("destination", get_directory(destination))
 
 
 def classify_copy(
