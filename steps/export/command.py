@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import tempfile
-import uuid
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field, replace
@@ -23,6 +22,7 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import escape_asset_name, has_member_prefix
 from comity.steps.evidence.measurement import measure_code
 from comity.steps.exec.work_folder import open_private_folder
+from comity.steps.export.attempts import ExportAttempt
 from comity.steps.export.delivery import Delivery, ListChangedError
 from comity.steps.export.destinations import require_reachable
 from comity.steps.export.file_source import FileSource
@@ -87,12 +87,16 @@ class Export:
         `ConfigError`: if an option is invalid, or no node is configured.
     """
 
-    def __init__(self, options: ExportOptions, show_progress: Callable[[str], None]) -> None:
+    def __init__(
+        self, options: ExportOptions, attempt: ExportAttempt, show_progress: Callable[[str], None]
+    ) -> None:
         self._options = options
         self._show_progress = show_progress
-        self._run_id = str(uuid.uuid4())
+        self._attempt = attempt
+        self._run_id = attempt.run
         self._asset = Asset(options.asset, external_effect=True)
         self._destination = FileUrl.parse(options.destination)
+        attempt.destination = self._destination.display
         self._source = self._create_source()
         # Report an invalid list before anything is imported.
         for entry in options.lists:
@@ -145,6 +149,7 @@ class Export:
             self._run_once(is_second_run=False)
         except ListChangedError as exc:
             log.warning("Comity: %s Running the export once more.", exc)
+            self._attempt.report_failure("input_without_lineage")
             self.report.intent = ""
             self._source = self._create_source()
             self._run_once(is_second_run=True)
@@ -172,12 +177,20 @@ class Export:
             output = ExportLocation(self._asset, folder, self._destination.file_format, expected)
             version = self._run_step(self._source, inputs, output, route, self._read_rows)
             self.report.version = version
+            self._attempt.version = version.record
             # Open the file and delete it, so that nothing remains even if the upload is killed.
             file = output.file.open("rb")
         with file:
-            check = SendCheckRequest(version.record, is_second_run, imported, not self._options.allows_empty)
-            delivery = Delivery(self.client, version, self.report, check)
-            delivery.send(file, output.digest, self._destination, self._run_id, self._show_progress)
+            check = SendCheckRequest(
+                version.record,
+                is_second_run,
+                imported,
+                not self._options.allows_empty,
+                self._run_id,
+                self._attempt.date,
+            )
+            delivery = Delivery(self.client, version, self.report, check, self._attempt)
+            delivery.send(file, output.digest, self._destination, self._show_progress)
 
     def describe_file(self) -> str:
         """Return the delivered file's path from the working directory, or its name if it is elsewhere."""

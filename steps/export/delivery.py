@@ -10,6 +10,7 @@ from comity.node.client import CodedReason, NodeError
 from comity.node.client.delivery_schemas import DeliveryRequest, SendCheckRequest
 from comity.node.client.lease_schemas import LeaseRequest
 from comity.protocol.errors import ComityError, ConfigError
+from comity.steps.export.attempts import ExportAttempt
 from comity.steps.export.destinations import upload_file
 from comity.steps.export.file_urls import FileUrl
 from comity.steps.export.report import ExportReport
@@ -41,19 +42,24 @@ class Delivery:
     """The delivery of one version, which it describes in `report`."""
 
     def __init__(
-        self, client: RetryingClient, version: Version, report: ExportReport, check: SendCheckRequest
+        self,
+        client: RetryingClient,
+        version: Version,
+        report: ExportReport,
+        check: SendCheckRequest,
+        attempt: ExportAttempt,
     ) -> None:
         self._client = client
         self._version = version
         self._report = report
         self._check = check
+        self._attempt = attempt
 
     def send(
         self,
         file: BinaryIO,
         digest: str,
         destination: FileUrl,
-        run: str,
         show_progress: Callable[[str], None],
     ) -> None:
         """Replace the destination with `file`, whose hex digest must be `digest`.
@@ -67,7 +73,12 @@ class Delivery:
         report = self._report
         client.enable_retries(log.warning)
         lease = LeaseRequest(
-            secrets.token_hex(16), run, version.asset, [], version=version.record, is_revocable=True
+            secrets.token_hex(16),
+            self._attempt.run,
+            version.asset,
+            [],
+            version=version.record,
+            is_revocable=True,
         )
         try:
             with hold_requested_lease(client, lease, log.warning) as is_lease_held:
@@ -104,6 +115,11 @@ class Delivery:
         show_progress: Callable[[str], None],
         is_lease_held: Callable[[], bool],
     ) -> None:
+        def note_arrival(may_have_arrived: bool) -> None:  # noqa: FBT001  # a callback
+            self._attempt.may_have_arrived = may_have_arrived
+
+        # Assume the worst until the upload has ended, in case its cleanup is interrupted too.
+        self._attempt.may_have_arrived = True
         try:
             uploaded = upload_file(
                 file,
@@ -111,6 +127,7 @@ class Delivery:
                 destination,
                 lambda size: show_progress(f"uploaded {size / 1e6:,.0f} MB"),
                 lambda: self._require_sendable(is_lease_held),
+                note_arrival,
             )
         except (FileError, ConfigError) as exc:
             raise DeliveryError(f"The upload failed: {as_sentence(exc)}") from exc

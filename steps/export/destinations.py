@@ -67,6 +67,7 @@ class _Transfer:
         self.size = 0
         self.may_have_committed = False
         self.is_canceled = False
+        self.has_left_file = False
 
     def measure(self, chunks: Iterator[bytes]) -> Iterator[bytes]:
         for chunk in filter(None, chunks):
@@ -117,6 +118,7 @@ def upload_file(
     destination: FileUrl,
     on_progress: Callable[[int], None],
     before_commit: Callable[[], None] = lambda: None,
+    on_end: Callable[[bool], None] = lambda _: None,
 ) -> UploadedFile:
     """Replace the destination with the rest of `source`, compressing it if the destination's name ends in `.gz`.
 
@@ -124,6 +126,7 @@ def upload_file(
         expected_sha256: the hex digest that the bytes of `source` must have.
         on_progress: receives the total number of bytes that have been read from `source` so far.
         before_commit: is called just before the commit, and can cancel the upload by raising a `ComityError`.
+        on_end: receives, however the upload ends, whether the recipient may have any of the bytes.
 
     Raises:
         `CommitUnknownError`: if the destination may have been replaced with the complete new file.
@@ -143,6 +146,10 @@ def upload_file(
         raise CommitUnknownError(
             f"{exc} It is unknown whether the destination has the previous file or the complete new file."
         ) from None
+    finally:
+        # An SFTP server can read a temporary file while it is being written.
+        is_exposed = destination.scheme == "sftp" and transfer.size > 0
+        on_end(transfer.may_have_committed or transfer.has_left_file or is_exposed)
     return UploadedFile(transfer.digest.hexdigest(), transfer.size)
 
 
@@ -235,8 +242,10 @@ def _use_temporary_name(path: str, transfer: _Transfer, remove: Callable[[str], 
     try:
         yield temporary
     except BaseException as error:
+        transfer.has_left_file = transfer.size > 0
         try:
             remove(temporary)
+            transfer.has_left_file = False
             # The file still had its temporary name.
             transfer.may_have_committed = False
         except Exception as exc:  # noqa: BLE001  # the drivers' exceptions have no common base class
@@ -285,7 +294,12 @@ def _send_to_object_store(chunks: Iterator[bytes], destination: FileUrl, transfe
         file.writelines(chunks)
         file.seek(0)
         transfer.begin_commit()
-        filesystem.put_file(f"/dev/fd/{file.fileno()}", destination.driver_path)
+        try:
+            filesystem.put_file(f"/dev/fd/{file.fileno()}", destination.driver_path)
+        except Exception as exc:
+            if isinstance(exc, PermissionError) or getattr(exc, "status_code", None) in (401, 403):
+                transfer.may_have_committed = False
+            raise
 
 
 def _send_to_s3(chunks: Iterator[bytes], destination: FileUrl, transfer: _Transfer) -> None:

@@ -180,16 +180,19 @@ def export(
 
 
 def _run_export(options: ExportOptions, bundle: Path | None, *, as_json: bool) -> None:
+    from comity.steps.export.attempts import ExportAttempt
     from comity.steps.export.command import Export
     from comity.steps.lifecycle.errors import StepError
 
-    if bundle is not None:
-        _require_bundle_path(bundle)
+    attempt = ExportAttempt(options.asset, options.home)
     error: StepError | None = None
     with _interrupt_on_termination(), show_progress("starting", as_json=as_json) as progress:
-        job = Export(options, progress.update)
+        with attempt.report_failures():
+            job = Export(options, attempt, progress.update)
+            if bundle is not None:
+                _require_bundle_path(bundle)
         try:
-            with _print_warnings_above(progress):
+            with _print_warnings_above(progress), attempt.report_failures():
                 job.run()
         except StepError as exc:
             error = exc
