@@ -301,6 +301,9 @@ class AssetProtections:
             yield from self._describe_lost_allowlist_classes(other)
         elif no_longer_dropped := [name for name in shown if self.is_dropped(name)]:
             yield self._describe_dropped_columns(no_longer_dropped)
+            # A renamed copy has its source's class, although the policy doesn't list its name.
+            if other._allowlist is None and (classes := sorted(self.dropped - other.dropped - {DROPPED, ""})):
+                yield f"drop other columns of class {' or '.join(classes)}, such as renamed copies"
         elif other._allowlist is None:
             yield from (
                 f"drop {f'columns of class {name}' if name else 'unclassified columns'}"

@@ -7,8 +7,9 @@ from itertools import pairwise
 import pandas as pd
 import pytest
 
+import comity
 from comity.node.client import NodeError
-from script_clinic import run_copy_step
+from script_clinic import run_copy_step, run_source_step
 from sealed_study import EACH_VERSION, RELEASED, UNSEALED_POLICY, create_sealed_study, find_unencrypted_files
 from study_coalitions import (
     INSTITUTE,
@@ -112,6 +113,47 @@ def test_publisher_and_signer_must_accept_each_table_that_loses_a_column_class(h
         member.comity("coalition", "join", draft)
     study.copy(RELEASED, "work/cohort", "pub/all")
     assert "name" in pd.read_parquet(study.institute.home / "data/pub/all.parquet")
+
+
+def test_signer_is_told_about_a_renamed_column(harness):
+    study = Study(harness)
+    options = study.study.build_step_options(study.institute)
+    rows = pd.DataFrame({"name": [f"Person Number {n}" for n in range(50)], "days": range(50)})
+    run_source_step("released", rows, **study.study.build_step_options(study.north))
+    for asset in ("work/cohort", "pub/all"):
+        with comity.step(inputs=[RELEASED], outputs=[asset], **options) as step:
+            step.write(asset, step.read(RELEASED).assign(who=lambda table: table["name"]))
+        study.wait_for_clinic(asset)
+
+    def read_losses(entries, rules):
+        policy = harness.write_policy_files("study", build_policy_toml(entries), rules) / "policy.toml"
+        draft = policy.with_name("next.toml")
+        publish = ("policy", "publish", policy, "--out", draft, "--coalition", "study", "--force")
+        warnings = study.institute.comity(*publish, "--accept-loss")["warnings"]
+        assert "protection_lost" in [warning["code"] for warning in warnings]
+        return study.north.run_for_output("coalition", "sign", draft, "--yes", status=2)
+
+    refusal = read_losses(SHARED | {"*/released": "health"}, PERSONAL_RULE)
+    assert list_losing_tables(refusal, "classify name, who") == {"work/cohort", "pub/all"}
+
+    # The policy lists only the original name.
+    listed = SHARED | {"*/pub/**": 'outgoing\ncolumn_classes = { personal = ["name"] }'}
+    harness.change_policy("study", [study.institute, study.north], build_policy_toml(listed), PERSONAL_RULE)
+    assert "pub/all" in list_losing_tables(read_losses(listed, ""), "drop other columns of class personal")
+
+
+def test_signer_is_told_that_an_entry_lists_another_column(harness):
+    def build_policy(columns):
+        return build_policy_toml({f"{INSTITUTE}/listed": f"working\ncolumns = {{ {columns} }}"})
+
+    study = create_sealed_study(harness, build_policy('days = "plain"'))
+    policy = (
+        harness.write_policy_files("study", build_policy('days = "plain", ward = "plain"')) / "policy.toml"
+    )
+    draft = policy.with_name("next.toml")
+    study.institute.comity("policy", "publish", policy, "--out", draft, "--accept-loss")
+    refusal = study.north.run_for_output("coalition", "sign", draft, "--yes", status=2)
+    assert list_losing_tables(refusal, "leave out [^.]*ward") == {"listed"}
 
 
 def test_signer_must_accept_the_removal_of_a_release_approval(harness):
@@ -227,8 +269,9 @@ def test_changes_that_stop_a_rule_on_inputs_must_be_accepted(harness):
     [
         'name = "certified"',
         f'name = "certified"\nissuers = ["{NORTH}"]\n[[classes]]\nname = "own"\nwithin = "certified"',
+        f'name = "certified"\nissuers = ["{NORTH}"]\n[[classes]]\nname = "certified/own"',
     ],
-    ids=["issuers-removed", "subclass-added"],
+    ids=["issuers-removed", "subclass-added", "subclass-by-path"],
 )
 def test_letting_a_partner_grant_a_reserved_class_must_be_accepted(harness, tmp_path, widened):
     study = create_sealed_study(harness, UNSEALED_POLICY)

@@ -598,7 +598,7 @@ def publish(
     The command publishes comity/policy.toml in your organization's single-member coalition, leaving other
     policies unchanged. To catch typos, it rejects a policy that uses a class that looks misspelled or is not
     referenced anywhere else. If a column looks misspelled, or if the change would remove a protection from an
-    asset, the command asks for confirmation.
+    asset, the command asks for confirmation. If comity/recipients.toml exists, it is published too.
 
     To change the policy of a coalition that you share with partners, pass `--coalition NAME`. The command
     then reads comity/NAME/policy.toml if that file exists, and sends the change to your partners as a
@@ -616,7 +616,9 @@ def publish(
                 "--out, --force, and --card apply only when writing a draft to a file. To write one, pass"
                 " all policy files as arguments."
             )
-        publish_project_policy(at, policy or [], taxonomy_file, yes=yes, accept_loss=accept_loss)
+        publish_project_policy(
+            at, policy or [], taxonomy_file, yes=yes, accept_loss=accept_loss, with_recipients=True
+        )
         return
     if policy:
         raise ConfigError(
@@ -716,6 +718,7 @@ def _write_draft(
     from comity.node.coalition.next_epoch_drafts import draft_next_epoch
     from comity.node.coalition.shadowed_exports import find_shadowed_exports
     from comity.node.coalition.signed_successors import record_new_draft
+    from comity.node.coalition.warnings import build_file_warning
     from comity.node.signing.context import now
     from comity.node.signing.known_names import load_known_members
 
@@ -744,8 +747,11 @@ def _write_draft(
         *find_misspelled_patterns(files, assets),
         *find_column_typos(at, sources, assets),
         *(shadowed for source in sources for shadowed in find_shadowed_exports(source, assets)),
-        *describe_newly_shared_assets(signing, file),
-        *losses,
+        *(
+            build_file_warning(str(out), "assets_shared", text, "")
+            for text in describe_newly_shared_assets(signing, file)
+        ),
+        *(build_file_warning(str(out), "protection_lost", text, "") for text in losses),
         *lint_policies(sources, classes or get_epoch_taxonomy(current, previous_epoch), file.draft),
     ]
     drafted = file
@@ -774,17 +780,9 @@ def _print_draft_result(
     value: dict[str, Any],
     status: dict[str, Any],
 ) -> None:
-    from comity.node.coalition.warnings import build_file_warning
-
     file = value["file"]
     number = value["epoch"]
-    # Programs expect the warning about shared assets as a plain string, so it is converted only for text output,
-    # not for `--json`.
-    rows = [
-        build_file_warning(file, "assets_shared", row, "") if isinstance(row, str) else row
-        for row in value["warnings"]
-    ]
-    print_coalition_warnings(console, rows)
+    print_coalition_warnings(console, value["warnings"])
     print_draft_changes(console, value["changes"], number - 1)
     print_outdated_assets(console, value["outdated"], number, has_partners=len(current.current_members) > 1)
     console.print(f"Wrote a draft of epoch {number} to {file}. Policies: {', '.join(value['policies'])}.")

@@ -185,7 +185,9 @@ def test_no_warning_for_incoming_members_or_future_assets(
     later_warnings = run_comity(*arguments, temp_dir / "next.toml", "--card", node_dirs[UNI].card).json[
         "warnings"
     ]
-    assert [warning["code"] for warning in later_warnings if isinstance(warning, dict)] == ["draft_replaced"]
+    assert [warning["code"] for warning in later_warnings if warning["code"] != "protection_lost"] == [
+        "draft_replaced"
+    ]
     run_comity("coalition", "sign", temp_dir / "next.toml", "--accept-loss", "--home", node_dirs[SOUTH].path)
     run_comity("coalition", "join", temp_dir / "next.toml", "--home", node_dirs[NORTH].path)
     admitted = ("coalition", "admit", node_dirs[UNI].card, "--home", node_dirs[NORTH].path, "--json", "--out")
