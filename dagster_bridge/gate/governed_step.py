@@ -62,6 +62,7 @@ from comity.protocol.serialization.name_escaping import AssetName, escape_asset_
 from comity.steps.enforcement.obligations import is_withholding_data
 from comity.steps.engines.table import Query, Table
 from comity.steps.lifecycle.errors import (
+    InputMissing,
     ReadRefused,
     StepError,
     StepRefused,
@@ -134,6 +135,8 @@ class GovernedStep(StepLifecycle):
     """The number of metadata entries from the step's functions that were withheld from Dagster's event log."""
     dbt: DbtModels | None = None
     """The dbt models that the step builds, or `None` if it doesn't use dbt."""
+    _unreadable_inputs: dict[str, StepError] = field(default_factory=dict[str, StepError])
+    """The inputs of a dbt step that failed their verification. Only the models that read them are stopped."""
     lakes: dict[dg.AssetKey, dict[str, LakeOutput]] = field(
         default_factory=dict[dg.AssetKey, dict[str, "LakeOutput"]]
     )
@@ -483,6 +486,8 @@ class GovernedStep(StepLifecycle):
             sources = self.request.sources if self.response.holds_sources else None
             self.dbt.set_plan(starting, sources, self.response.left_out)
             self.dbt.load_relations(self, self._list_dbt_ids())
+            self.dbt.stop_readers(self.request, self._unreadable_inputs)
+            self.stop_output = self.dbt.stop_model
             self.dbt.mark_approved(self.response.approved)
             self.dbt.fetch_lineage(self.client, self.request)
             self._describe_view_outputs(context, keys)
@@ -762,7 +767,12 @@ class GovernedStep(StepLifecycle):
         to_verify = (name for name in keys if name in unread and self.should_verify_input(name))
         locations = {name: self.get_declared_location(context, keys[name]) for name in to_verify}
         for name, location in locations.items():
-            self._verify_at_location(context, keys[name], location)
+            try:
+                self._verify_at_location(context, keys[name], location)
+            except (ReadRefused, InputMissing) as error:
+                if not (self.has_permit and self._builds_dbt_models(context)):
+                    raise
+                self._unreadable_inputs[name] = error
         undeclared = [keys[name] for name, location in locations.items() if location is None]
         if undeclared and self.unbound.reads != "allow":
             from comity.dagster_bridge.gate.hashed_deps import verify_uploaded_inputs
@@ -775,6 +785,7 @@ class GovernedStep(StepLifecycle):
         if self.has_permit:
             # Some dependencies aren't inputs of any op, such as an asset's own earlier partitions.
             unverified.update(filter(self.should_verify_input, unread - self._list_sibling_inputs(context)))
+        unverified.difference_update(self._unreadable_inputs)
         self.unverified_inputs = frozenset(unverified) - {asset for asset, _ in self.reads}
         if self.unverified_inputs and self.unbound.reads == "refuse":
             names = sorted(self.unverified_inputs)

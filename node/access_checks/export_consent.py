@@ -9,6 +9,7 @@ from comity.attestation.evaluation.claims import list_permitted_groups
 from comity.attestation.evaluation.owners import was_member
 from comity.attestation.state_machines.releases import find_waiving_owners
 from comity.node.access_checks.list_trust import STALE_LIST
+from comity.node.access_checks.output_refusals import OutputRefusals
 from comity.node.client.problems import RequestRefusedError
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import format_local_asset_name, require_governance
@@ -22,7 +23,7 @@ from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 
 
-def require_step_waived(step: StepLists) -> None:
+def require_step_waived(step: StepLists, refusals: OutputRefusals) -> None:
     """Refuse a step that sends an export, or may upload one, without the owners' waivers."""
     # An export may be sent as it is written, as in `comity export`, or stand for an upload of other tables.
     uploads = step.list_uploads_of_partner_data()
@@ -33,10 +34,14 @@ def require_step_waived(step: StepLists) -> None:
                 asset in uploads and not _is_for_partners(core, asset)
             )
             if is_sent and not intent.body.run.is_adoption and is_export(core, asset):
-                _require_waivers(core, asset, permitted.claim.state)
+                try:
+                    _require_waivers(core, asset, permitted.claim.state)
+                except RequestRefusedError as error:
+                    refusals.refuse([asset], error)
 
     for core, version, is_upload in step.iter_possible_uploads():
-        require_version_waived(core, version, is_upload=is_upload)
+        with refusals.catch(step.list_outputs_sending, version.body.asset):
+            require_version_waived(core, version, is_upload=is_upload)
 
 
 def require_version_waived(core: CoalitionCore, version: Version, *, is_upload: bool) -> None:

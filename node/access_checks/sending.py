@@ -10,13 +10,15 @@ Spec: docs/spec/execution.md section 12.3.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import product
 
 from comity.node.access_checks.authorization import iter_unmet_conditions
 from comity.node.access_checks.export_consent import require_step_waived, require_version_waived
 from comity.node.access_checks.list_changes import ListChanges
 from comity.node.access_checks.list_trust import STALE_LIST, require_lists_imported, require_trusted_lists
+from comity.node.access_checks.output_refusals import OutputRefusals
 from comity.node.access_checks.request import (
     AccessRequest,
     CoalitionPermit,
@@ -94,7 +96,7 @@ def require_sendable(
 
 
 def check_step_start(
-    core: CoalitionCore, home: NodeDirectory, request: StartRequest
+    core: CoalitionCore, home: NodeDirectory, request: StartRequest, refusals: OutputRefusals
 ) -> dict[str, dict[str, str]]:
     """Call `require_step_may_proceed`, unless the request only adds outputs to a step that has already passed it."""
     permits = list_step_permits(core, parse_hex_id(request.intent, "intent"))
@@ -106,7 +108,13 @@ def check_step_start(
     if has_started and not (request.inputs or request.lists or request.may_send):
         return {}
     return require_step_may_proceed(
-        core, home, permits, request.lists, may_send=request.may_send, defined_assets=request.defined_assets
+        core,
+        home,
+        permits,
+        request.lists,
+        may_send=request.may_send,
+        defined_assets=request.defined_assets,
+        refusals=refusals,
     )
 
 
@@ -114,16 +122,18 @@ def require_step_may_proceed(
     core: CoalitionCore,
     home: NodeDirectory,
     permits: Sequence[CoalitionPermit],
-    reports: Iterable[ListReport] = (),
+    reports: Sequence[ListReport] = (),
     *,
     may_send: bool = False,
     defined_assets: Mapping[str, bool] | None = None,
+    refusals: OutputRefusals | None = None,
 ) -> dict[str, dict[str, str]]:
     """Refuse a step that relies on an untrusted list, or that would export or upload outdated rows.
 
     Args:
         may_send: Whether the runner can't rule out that the step uploads the exports that it reads.
         defined_assets: Whether the step's project still defines each of its filtered assets, if the runner knows.
+        refusals: Collects the refusals of single outputs, if the step can build the others.
 
     Returns:
         The refusals that depend on whether the step's own outputs retain their rows, as in `StartResponse`.
@@ -135,7 +145,7 @@ def require_step_may_proceed(
         return {}
     realm = permits[0].intent.header.realm
     step = StepLists(core, permits, may_send=may_send, defined_assets=defined_assets)
-    return check_step_lists(core, home, step, realm, reports, defined_assets)
+    return check_step_lists(core, home, step, realm, reports, defined_assets, refusals or OutputRefusals())
 
 
 def check_step_lists(
@@ -143,36 +153,36 @@ def check_step_lists(
     home: NodeDirectory,
     step: StepLists,
     realm: str,
-    reports: Iterable[ListReport],
+    reports: Sequence[ListReport],
     defined_assets: Mapping[str, bool] | None,
+    refusals: OutputRefusals,
 ) -> dict[str, dict[str, str]]:
     """Run the checks of `require_step_may_proceed`. Audit mode runs them too, with predicted permits."""
-    require_trusted_lists(core, home, step.list_relied_lists(), realm, reports, defined_assets)
+    for asset in sorted(step.list_relied_lists()):
+        with refusals.catch(step.list_outputs_relying_on, asset):
+            require_trusted_lists(core, home, [asset], realm, reports, defined_assets)
 
     # An export that the step passes on must meet the current rules.
     for table in step.list_former_exports():
-        raise _build_former_export_error(core, table)
-    _require_access(core, [pair for pair in step.list_sent_inputs() if is_export(core, pair[1].body.asset)])
-    require_step_waived(step)
+        refusals.refuse(step.list_outputs_sending(table), _build_former_export_error(core, table))
+    sent = defaultdict[str, list[CoalitionVersion]](list)
+    for coalition, version in step.list_sent_inputs():
+        if is_export(core, version.body.asset):
+            sent[version.body.asset].append((coalition, version))
+    for table, versions in sent.items():
+        with refusals.catch(step.list_outputs_sending, table):
+            _require_access(core, versions)
+    require_step_waived(step, refusals)
     if not step.has_masks_or_filters:
         return {}
 
     changes = ListChanges(core, home, realm)
-    _require_current_uploads(core, changes, step)
+    _require_current_uploads(core, changes, step, refusals)
 
     refused_if_retained: dict[str, dict[str, str]] = {}
     for table in step.list_sent_outputs():
-        if outdated := changes.find_outdated(step.find_inherited_lists(table)):
-            message = changes.describe(table, outdated)
-            raise RequestRefusedError(STALE_LIST, message, 409, changes.advise(table, outdated))
-        if is_export(core, table) and (lost := step.find_lost_list(table)):
-            raise _build_lost_list_error(
-                core, table, lost, is_gone=lost.renamed_from in (defined_assets or ())
-            )
-        if is_export(core, table) and (misplaced := step.find_misplaced_list(table)):
-            raise _build_misplaced_list_error(core, table, misplaced)
-        if is_export(core, table) and (bypass := step.find_bypassed_list(table)):
-            raise _build_bypass_error(core, changes, table, *bypass)
+        if error := _find_list_refusal(core, changes, step, table, defined_assets or {}):
+            refusals.refuse([table], error)
         for source, lists in step.find_retainable_lists(table).items():
             if outdated := changes.find_outdated(lists):
                 message = f"{changes.describe(table, outdated)} {changes.advise(table, outdated)}"
@@ -180,18 +190,39 @@ def check_step_lists(
     return refused_if_retained
 
 
-def _require_current_uploads(core: CoalitionCore, changes: ListChanges, step: StepLists) -> None:
+def _find_list_refusal(
+    core: CoalitionCore, changes: ListChanges, step: StepLists, table: str, defined_assets: Mapping[str, bool]
+) -> RequestRefusedError | None:
+    """Refuse a sent output whose rows were filtered with an outdated list, or would miss a list."""
+    if outdated := changes.find_outdated(step.find_inherited_lists(table)):
+        message = changes.describe(table, outdated)
+        return RequestRefusedError(STALE_LIST, message, 409, changes.advise(table, outdated))
+    if not is_export(core, table):
+        return None
+    if lost := step.find_lost_list(table):
+        return _build_lost_list_error(core, table, lost, is_gone=lost.renamed_from in defined_assets)
+    if misplaced := step.find_misplaced_list(table):
+        return _build_misplaced_list_error(core, table, misplaced)
+    if bypass := step.find_bypassed_list(table):
+        return _build_bypass_error(core, changes, table, *bypass)
+    return None
+
+
+def _require_current_uploads(
+    core: CoalitionCore, changes: ListChanges, step: StepLists, refusals: OutputRefusals
+) -> None:
     """Refuse a step that may upload outdated rows, or rows without the filter that its last upload had."""
     for coalition, version in step.uploaded_inputs:
         table = version.body.asset
         if outdated := changes.find_outdated(step.find_uploaded_lists((coalition, version))):
             is_own = outdated.table == table and not (outdated.retained_by or outdated.renamed_from)
             hint = _advise_rewrite(coalition, version) if is_own else changes.advise(table, outdated)
-            raise RequestRefusedError(STALE_LIST, changes.describe(table, outdated), 409, hint)
+            error = RequestRefusedError(STALE_LIST, changes.describe(table, outdated), 409, hint)
+            refusals.refuse(step.list_outputs_sending(table), error)
 
     for table in step.list_upload_outputs():
         if is_export(core, table) and (lost := step.find_lost_list(table)):
-            raise _build_unfiltered_upload_error(core, changes, table, lost)
+            refusals.refuse([table], _build_unfiltered_upload_error(core, changes, table, lost))
 
 
 def require_exports_sendable(

@@ -19,6 +19,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from comity.libraries.sql_tracing.dbt_declaration_schemas import DbtDeclarationsRequest
+from comity.node.access_checks.output_refusals import OutputRefusals
 from comity.node.access_checks.sending import (
     check_step_start,
     predict_inspection_refusal,
@@ -415,10 +416,19 @@ async def start_output(at: NodeContextParam, body: StartRequest) -> Response:
     def check_inputs_and_start(request: StartRequest) -> StartResponse:
         at.require_authorized(request)
         intent = parse_hex_id(request.intent, "intent")
-        warnings = require_reliable_inputs(at.core, intent, request.inputs) if request.inputs else []
-        refused_if_retained = check_step_start(at.core, at.dependencies.home, request)
+        refusals = OutputRefusals(can_stop_outputs=request.can_stop_outputs)
+        warnings = (
+            require_reliable_inputs(at.core, intent, request.inputs, refusals) if request.inputs else []
+        )
+        refused_if_retained = check_step_start(at.core, at.dependencies.home, request, refusals)
+        refusals.require_remaining_output(at.core, intent)
         response = sealing_keys.record_start_and_issue_key(at.core, at.dependencies.home, request, since)
-        return replace(response, warnings=warnings, refused_if_retained=refused_if_retained)
+        return replace(
+            response,
+            warnings=warnings,
+            refused_if_retained=refused_if_retained,
+            refused_outputs=refusals.causes,
+        )
 
     since = at.compute_first_sent_time()
     responses = [await at.service.call(check_inputs_and_start, body)]

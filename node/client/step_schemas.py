@@ -608,6 +608,8 @@ class StartRequest:
     """Whether the step may upload the exports that it reads, because it runs a program other than dbt."""
     defined_assets: dict[str, bool] = field(default_factory=dict[str, bool])
     """Whether the project still defines each of the step's `filtered_assets`. Only Dagster and dbt can tell."""
+    can_stop_outputs: bool = False
+    """Whether the step can skip the `refused_outputs` in the response, and their descendants, as dbt can."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -634,6 +636,10 @@ class StartResponse:
     refused_if_retained: dict[str, dict[str, str]] = field(default_factory=dict[str, dict[str, str]])
     """The exports that must not be written if one of the step's outputs retains its rows, because a filter list has
     changed. Each export's ID maps to the IDs of those outputs, each with the message for the refusal.
+    """
+    refused_outputs: dict[str, CodedReason] = field(default_factory=dict[str, CodedReason])
+    """With `can_stop_outputs`, the outputs that must not be written because of their inputs or lists, keyed by ID. If
+    no other output would remain, the node refuses the start instead.
     """
 
 

@@ -133,6 +133,24 @@ class StepLists:
             lists |= self.find_uploaded_lists(pair)
         return {each.asset for each in lists if each.asset} - self._outputs.keys()
 
+    def list_outputs_relying_on(self, filter_list: str) -> list[str]:
+        """Return the IDs of the outputs that a list filters, or whose sent rows it has filtered upstream."""
+        tables: list[str] = []
+        for table, output in self._outputs.items():
+            inherited = self.find_inherited_lists(table) if output.sends_rows else set[AppliedList]()
+            if any(each.asset == filter_list for each in output.lists | inherited):
+                tables.append(table)
+        return tables
+
+    def list_outputs_sending(self, asset: str) -> list[str]:
+        """Return the IDs of the sent outputs and uploads that read an asset."""
+        tables: list[str] = []
+        for table, output in self._outputs.items():
+            inputs = {version.body.asset for _, version in output.inputs.values()}
+            if (output.sends_rows or output.sends_inputs) and asset in inputs:
+                tables.append(table)
+        return tables
+
     def list_sent_outputs(self) -> list[str]:
         """Return the IDs of the outputs whose own rows are sent."""
         return [table for table, output in self._outputs.items() if output.sends_rows]

@@ -26,8 +26,13 @@ from comity.node.client.problems import format_truncated_list
 from comity.node.client.step_schemas import replace_column_sources
 from comity.node.client.subject_client import fetch_permit_values
 from comity.protocol.bodies.stops import MODEL_SKIPPED
+from comity.protocol.decision_inputs.value_obligations import CLASS_KEYS
 from comity.protocol.serialization.name_escaping import AssetName, AssetPartitionKey, escape_asset_name
-from comity.steps.engines.lost_classes import split_column_keys
+from comity.steps.engines.lost_classes import (
+    compute_column_key_hex,
+    compute_matching_hex_keys,
+    split_column_keys,
+)
 from comity.steps.lifecycle.errors import StepDeferred, StepError, StepRefused, translate_node_error
 from comity.steps.lifecycle.permit_requests import format_reasons
 from comity.steps.lifecycle.second_intent import (
@@ -69,11 +74,16 @@ class FollowUpResponse:
 
 
 def request_follow_up(
-    step: StepLifecycle, traced: SourcesByModel, started: Collection[str], log: Callable[[str, int], None]
+    step: StepLifecycle,
+    traced: SourcesByModel,
+    started: Collection[str],
+    columns: Collection[str],
+    log: Callable[[str, int], None],
 ) -> dict[str, StepError]:
     """Continue a step under a permit that declares the traced sources, and return the errors of the stopped models.
 
-    Models are identified by their asset names. `started` has those that must keep their terms.
+    Models are identified by their asset names. `started` has those that must keep their terms, and `columns`
+    has the column names of those that have been built.
 
     Raises:
         `StepError`: if the step stays under its earlier permit, and only the traced models must fail.
@@ -93,7 +103,7 @@ def request_follow_up(
     omitted = _explain_omitted_models(response, unrecorded.keys() - permitted.keys())
     if omitted.keys() >= traced.keys():
         return {name: omitted[name] for name in traced}
-    _require_same_work(step, response, permitted, started)
+    _require_same_work(step, response, permitted, started, columns)
     # dbt hasn't touched these models' tables under the earlier permit, so their starts leave no gap.
     untouched = {_get_name(slot.asset) for slot in unrecorded}.difference(started, traced)
     step.report_failure([SUPERSEDED], {name: [SUPERSEDED, MODEL_SKIPPED] for name in untouched})
@@ -144,6 +154,7 @@ def _require_same_work(
     response: StepResponse,
     permitted: Mapping[AssetPartitionKey, PermittedOutput],
     started: Collection[str],
+    columns: Collection[str],
 ) -> None:
     earlier = step.response
     problem = ""
@@ -157,7 +168,9 @@ def _require_same_work(
         problem = "A pseudonym key was rotated during the build. Run the build again."
     for slot, before in step.list_unrecorded_outputs().items():
         name = _get_name(slot.asset)
-        if name in started and (slot not in permitted or _is_stricter(permitted[slot], before)):
+        if name not in started:
+            continue
+        if slot not in permitted or _is_stricter(permitted[slot], _add_matching_keys(before, columns)):
             problem = (
                 f"The follow-up decision is stricter for {name}, which has started. Run the build again."
             )
@@ -174,6 +187,29 @@ def _have_keys_changed(step: StepLifecycle, response: StepResponse) -> bool:
     except NodeError as exc:
         raise translate_node_error(StepRefused, "Cannot fetch the pseudonym keys", exc) from exc
     return any(keys.get(name, key) != key for name, key in values.keys.items())
+
+
+def _add_matching_keys(permitted: PermittedOutput, columns: Collection[str]) -> PermittedOutput:
+    """Add to a permit the keys of the columns that its name patterns match, which doesn't change what it allows.
+
+    A later permit lists those keys too, if a parent with such a column has been recorded in the meantime.
+    """
+
+    def extend(joined: str) -> str:
+        keys = split_column_keys(joined)
+        matched = {compute_column_key_hex(name) for name in columns if keys & compute_matching_hex_keys(name)}
+        return "".join(sorted(keys | matched))
+
+    obligations = list(permitted.obligations)
+    for index, obligation in enumerate(obligations):
+        if CLASS_KEYS in obligation.parameters:
+            keys, space, rest = str(obligation.parameters[CLASS_KEYS]).partition(" ")
+            parameters = {**obligation.parameters, CLASS_KEYS: f"{extend(keys)}{space}{rest}"}
+            obligations[index] = replace(obligation, parameters=parameters)
+    classed = [replace(entry, made=extend(entry.made)) for entry in permitted.classed]
+    return replace(
+        permitted, classed=classed, withheld_keys=extend(permitted.withheld_keys), obligations=obligations
+    )
 
 
 def _is_stricter(output: PermittedOutput, before: PermittedOutput) -> bool:

@@ -6,13 +6,12 @@ This module also reports in a results file what was built for each model.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
 from comity.libraries.sql_tracing.dbt_manifest import find_dbt_ancestors
-from comity.libraries.sql_tracing.dbt_support import STANDARD_MATERIALIZATIONS
 from comity.node.client import CodedReason, ColumnAnnotationSpec, PermittedOutput
 from comity.node.client.export_schemas import ReturnedColumns
 from comity.node.client.permit_values import PermitValues
@@ -28,12 +27,21 @@ from comity.steps.dbt.existing_relation import StoredQuery, require_permitted_ex
 from comity.steps.dbt.exports import describe_model_columns, require_no_pii_in_query
 from comity.steps.dbt.follow_ups import FollowUpRequest, FollowUpResponse, SourcesByModel
 from comity.steps.dbt.input_versions import InputVersions
+from comity.steps.dbt.kept_tables import require_current_rows
 from comity.steps.dbt.lost_classes import (
     LOST_ROWS_CAUSE,
     UndeclaredSourcesError,
     describe_outdated_classes,
+    is_unrestricted,
     require_classified_older_rows,
     withhold_derived_columns,
+)
+from comity.steps.dbt.materializations import (
+    describe_without_reading,
+    has_side_effects_when_read,
+    may_be_unreadable,
+    require_checkable_query,
+    require_checkable_result,
 )
 from comity.steps.dbt.mistyped_classes import find_mistyped_classes
 from comity.steps.dbt.model import DbtModel
@@ -58,9 +66,10 @@ from comity.steps.dbt.self_test import SelfTest
 from comity.steps.dbt.source_files import SourceFileCheck
 from comity.steps.dbt.stored_failures import find_failure_tables
 from comity.steps.dbt.undeclared_exports import UndeclaredExports
+from comity.steps.dbt.untraced_values import UntracedValues
 from comity.steps.enforcement.export_checks import require_allowlist
 from comity.steps.engines.postgresql_statistics import clear_statistics
-from comity.steps.storage.interfaces import UNBOUND
+from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion
 from comity.steps.tables.formats import UnwritableError, as_sentence
 
 FOLLOW_UPS_MAX: Final = 2
@@ -69,6 +78,7 @@ _STEP_ENDED: Final = CodedReason(
     "restriction_not_enforceable",
     message="The Dagster step that started dbt didn't respond. Run the step again.",
 )
+_UNRECORDED_NOTE: Final = "dbt has already built the model, but it has no new record."
 _PRE_HOOKS_NOTE: Final = (
     "The model's pre-hooks have already run, so any rows that they deleted may now be missing."
 )
@@ -82,8 +92,9 @@ class _ModelState:
         backup: The table to which Comity moved existing rows that exceeded the permit.
         definition: As in `RelationBuild`.
         revision: As in `ModelResult`.
-        has_started: Whether a batch has passed its checks, after which the model's permit can't change.
+        has_started: Whether a batch has passed its checks, after which the model's restrictions can't change.
         outdated: The warning about classes that the model has only from outdated lineage.
+        unrestricted: The model or its latest batch, if its columns are traced after the build.
     """
 
     withheld: ModelWithholding = field(default_factory=ModelWithholding)
@@ -98,6 +109,7 @@ class _ModelState:
     has_started: bool = False
     follow_ups: int = 0
     outdated: str = ""
+    unrestricted: DbtModel | None = None
 
 
 class PermitEnforcer:
@@ -128,6 +140,7 @@ class PermitEnforcer:
         """The models that are waiting for that lock. One decision covers all of them."""
         self._sources = SourceFileCheck(plan.sources)
         self._rules = RelationRules(plan.relations, plan.defined_assets)
+        self._untraced = UntracedValues(plan)
         self._graph: Mapping[str, Any] = {}
         self._undeclared_exports = UndeclaredExports(plan)
         self._manifest: Any = None
@@ -147,6 +160,7 @@ class PermitEnforcer:
         self._manifest = manifest
         self._tracer = ModelTracer(self._plan, manifest)
         self._inputs = InputVersions(self._plan, manifest)
+        self._untraced = UntracedValues(self._plan, manifest)
         self._undeclared_exports = UndeclaredExports(self._plan, manifest)
         self._plan.stopped.update(find_unapproved_variables(self._plan, manifest))
         self._plan.stopped.update(find_mistyped_classes(self._plan, manifest))
@@ -212,15 +226,10 @@ class PermitEnforcer:
                 f"{model.id} is not an output of this step, so it has no permit. If the project has changed, run"
                 " `dbt parse`. Under Dagster, also select the models with dbt.cli([...], context=context)."
             )
-        # Other adapters have their own materializations, which may keep existing rows.
-        is_known = model.is_local or model.materialized in STANDARD_MATERIALIZATIONS
         # Only the first batch decides, because a model's later batches always add to the first.
         self._keeps_older_rows.setdefault(
             model.id,
-            not is_known
-            or model.will_add_to_existing_table()
-            or model.reads_itself
-            or model.settings.has_foreign_rows,
+            model.may_add_to_existing_table() or model.reads_itself or model.settings.has_foreign_rows,
         )
         state = self._states[model.id]
         stored_query = StoredQuery(model, permitted, self._rules.find_write(model.relation))
@@ -250,6 +259,7 @@ class PermitEnforcer:
         if not state.has_started:
             state.revision = revision
         state.has_started = True
+        state.unrestricted = model if is_unrestricted(self._plan.models[model.id]) else None
         state.definition = stored_query.digest
         state.warnings += stored_query.warnings
         self._keeps_older_rows[model.id] |= bool(stored_query.warnings)
@@ -302,8 +312,8 @@ class PermitEnforcer:
         The checks are repeated afterward, because a hook can change both the query's inputs and the table.
         """
         has_history = model.will_add_to_existing_table() or model.will_keep_stored_query()
-        can_be_refused = has_restrictions(permitted) or bool(
-            permitted.classed or self._collect_withheld_upstream_columns(model)
+        can_be_refused = not is_unrestricted(permitted) or bool(
+            self._collect_withheld_upstream_columns(model)
         )
         if not (_lacks_allowlist(permitted) or (has_history and can_be_refused)):
             return
@@ -341,6 +351,8 @@ class PermitEnforcer:
             state.backup = " and ".join(filter(None, (state.backup, backup)))
 
     def _restrict_query(self, model: DbtModel, permitted: PermittedOutput) -> None:
+        if not is_unrestricted(permitted):
+            require_checkable_query(model)
         self._report_export_columns(model, permitted)
         permitted = self._plan.models[model.id] = self._trace_columns(model, permitted)
         if not has_restrictions(permitted):
@@ -349,6 +361,7 @@ class PermitEnforcer:
             model, replace(permitted, values=self._get_permit_values(model)), self._self_test
         )
         require_no_pii_in_query(model, permitted)
+        self._untraced.require_clean_query(model, permitted)
         self._check_existing_rows(model, permitted)
         with self._lock:
             state = self._states[model.id]
@@ -365,22 +378,59 @@ class PermitEnforcer:
             DbtRuntimeError: if the built table or view contains more than the permit allows, or if every batch of a
                 microbatch model was refused.
         """
-        permitted = self._plan.models.get(model.id)
-        if permitted is None:
+        if model.id not in self._plan.models:
             return
         state = self._states[model.id]
-        with_values = replace(permitted, values=self._plan.values)
         if state.problem:
             raise model.build_dbt_error(f"Comity: {state.problem.message}")
         if not built:
             return
         if change := self._sources.find_seed_change(model.id):
             raise self._record_refusal(model, change)
+        try:
+            require_current_rows(model)
+            if state.unrestricted is None:
+                require_checkable_result(model)
+        except UnwritableError as exc:
+            # A table that was kept may predate the permit.
+            outcome = "" if model.has_written else self.on_build_bypassed(model)
+            raise self._record_refusal(model, exc.cause, outcome) from exc
+        with_values = replace(self._plan.models[model.id], values=self._plan.values)
+        if copied := self._untraced.remove_copies_after_build(model, with_values):
+            raise self._record_refusal(model, copied)
+        while True:
+            try:
+                content = self._check_built_model(model)
+                break
+            except UndeclaredSourcesError as exc:
+                self._declare_built_columns(model, exc)
+        self._report_build(model, content)
+
+    def _check_built_model(self, model: DbtModel) -> MeasuredVersion:
+        """Return the content to record. An unrestricted model's rows don't have to be readable."""
+        permitted = self._plan.models[model.id]
+        if not (is_unrestricted(permitted) and may_be_unreadable(model)):
+            return self._check_and_measure(model, permitted)
+        try:
+            if not has_side_effects_when_read(model):
+                return self._check_and_measure(model, permitted)
+        except UndeclaredSourcesError:
+            raise
+        except Exception:  # noqa: BLE001, S110  # each driver has its own exceptions
+            pass
+        content = describe_without_reading(model)
+        self._trace_built_columns(model, content.columns)
+        return content
+
+    def _check_and_measure(self, model: DbtModel, permitted: PermittedOutput) -> MeasuredVersion:
+        state = self._states[model.id]
+        with_values = replace(permitted, values=self._plan.values)
         # The table contains all partitions, so its digest wouldn't match any single partition.
         should_hash = not permitted.partition and model.id not in self._plan.without_digest
         scans = plan_scans(model, permitted, self._self_test)
         with model.read_committed_state():
             relation = open_relation(model, uses_python=uses_python_functions(model, permitted))
+            self._trace_built_columns(model, list(relation.names))
             violation = relation.find_violation(with_values) if has_restrictions(permitted) else None
             content = UNBOUND
             if not violation:
@@ -396,23 +446,54 @@ class PermitEnforcer:
             outcome = quarantine_relation(model, with_values, state.withheld.query_columns)
             raise self._record_refusal(model, violation, outcome)
         self._tracer.known.update(model.name, relation.names)
-        outdated = [name for name in self._tracer.outdated.get(model.id, ()) if name in relation.names]
+        state.warnings += clear_statistics(model.name, relation, permitted)
+        state.warnings += filter(None, [scans.hash_failure])
+        return content
+
+    def _trace_built_columns(self, model: DbtModel, columns: Sequence[str]) -> None:
+        """Raise `UndeclaredSourcesError` if a built column of an unrestricted model would lose its class."""
+        if (batch := self._states[model.id].unrestricted) is not None:
+            # A microbatch model has no SQL of its own, and its batches' connections are closed.
+            compiled = model if model is batch else DbtModel(model.adapter, batch.node, batch.context)
+            withhold_derived_columns(compiled, self._plan.models[model.id], self._tracer, columns)
+
+    def _declare_built_columns(self, model: DbtModel, error: UndeclaredSourcesError) -> None:
+        """Continue under a permit that has the classes of a built model's columns, or refuse to record the model."""
+        state = self._states[model.id]
+        if self._follow_up is None or state.follow_ups >= FOLLOW_UPS_MAX:
+            raise self._record_refusal(model, error.cause, _UNRECORDED_NOTE) from error
+        with self._lock:
+            self._undeclared[model.id] = error.columns
+            state.follow_ups += 1
+        with self._follow_up_lock:
+            self._update_plan(model.id)
+            problem = self._plan.stopped.get(model.id)
+            state.revision = self._plan.revision
+        if problem is None and not is_unrestricted(self._plan.models[model.id]):
+            problem = error.cause
+        if problem is not None:
+            raise self._record_refusal(
+                model, problem, _UNRECORDED_NOTE, self.on_build_bypassed(model)
+            ) from error
+
+    def _report_build(self, model: DbtModel, content: MeasuredVersion) -> None:
+        permitted = self._plan.models[model.id]
+        state = self._states[model.id]
+        outdated = [name for name in self._tracer.outdated.get(model.id, ()) if name in content.columns]
         # A follow-up decision has replaced the remembered lineage.
         if outdated and not state.follow_ups:
             keeps_rows = model.is_incremental_or_snapshot
             state.outdated = describe_outdated_classes(permitted.asset, outdated, keeps_rows=keeps_rows)
             state.warnings.append(state.outdated)
+        has_older_rows = self._keeps_older_rows.get(model.id, False)
+        result = describe_content(model, content, permitted, state.withheld.columns, state.definition)
         self._append_result(
             replace(
-                describe_content(model, content, permitted, state.withheld.columns, state.definition),
+                self._untraced.mark_result(model, result, keeps_rows=has_older_rows),
                 rows_withheld=state.withheld.rows,
                 set_aside=state.backup,
-                keeps_rows=self._keeps_older_rows.get(model.id, False),
-                warnings=[
-                    *dict.fromkeys(state.warnings),
-                    *clear_statistics(model.name, relation, permitted),
-                    *filter(None, [scans.hash_failure]),
-                ],
+                keeps_rows=has_older_rows,
+                warnings=list(dict.fromkeys(state.warnings)),
                 returned=state.returned,
                 failure_tables=state.failure_tables,
                 revision=state.revision,
@@ -510,7 +591,9 @@ class PermitEnforcer:
         asset = self._plan.models[model.id].asset
         ancestors = find_dbt_ancestors(self._graph, model.parents) if cause.code == "personal_kept" else ()
         notes = (self._states[name].outdated for name in sorted(ancestors) if name in self._states)
-        message = " ".join([f"{asset}:", *filter(None, notes), as_sentence(cause.message), *more])
+        message = " ".join(
+            [f"{asset}:", *filter(None, notes), as_sentence(cause.message), *filter(None, more)]
+        )
         problem = CodedReason(cause.code, {"asset": asset, **cause.parameters}, message=message)
         with self._lock:
             state = self._states[model.id]

@@ -11,7 +11,7 @@ from typing import Any
 
 from comity.node.client import InputSpec
 from comity.node.client.relation_schemas import InputRelation
-from comity.node.client.stored_data_schemas import Relation
+from comity.node.client.stored_data_schemas import BLOCKING_GAPS, Relation
 from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.plan import DbtPlan
@@ -79,6 +79,40 @@ class InputVersions:
             if parent in warnings:
                 self._remember_earlier_versions(model, parent, relation)
         return warnings
+
+    def predict_start(self, model: DbtModel) -> None:
+        """In audit mode, raise `UnwritableError` if the node would refuse a model's inputs when the step starts."""
+        if self._manifest is None:
+            return
+        for parent, relation, _ in iter_read_relations(model.adapter, self._manifest, model.node):
+            node = self._manifest.nodes.get(parent)
+            if node is None or parent in self._plan.models:
+                continue
+            if rebuilt := sorted(self._list_view_sources(parent) & self._plan.models.keys()):
+                source = self._manifest.nodes[rebuilt[0]].name
+                problem = f"{node.name} is a view, and this step rematerializes its source {source}."
+                fix = f"Select {node.name} and any intermediate views in the same run."
+                raise build_unwritable_error("content_changed", problem, fix)
+            for recorded in self._plan.inputs.get(parent, ()):
+                if BLOCKING_GAPS.isdisjoint(recorded.gaps):
+                    continue
+                if not recorded.digest or self._hash_table(model.adapter, node, relation) != recorded.digest:
+                    problem = f"{recorded.asset} may have changed since its record."
+                    raise build_unwritable_error(
+                        "content_changed", problem, f"Select {recorded.asset} in the same run."
+                    )
+
+    def _list_view_sources(self, unique_id: str) -> set[str]:
+        """Return the nodes that a view reads, directly or through other views. The set is empty for a table."""
+        sources = set[str]()
+        pending = [unique_id]
+        while pending:
+            node = self._manifest.nodes.get(pending.pop())
+            if node is not None and node.config.materialized in ("view", "ephemeral"):
+                parents = set(node.depends_on.nodes) - sources
+                sources |= parents
+                pending += parents
+        return sources
 
     def _require_recorded_rows(
         self, model: DbtModel, parent: str, relation: Relation, recorded: InputRelation

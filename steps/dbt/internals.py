@@ -19,6 +19,7 @@ from typing import Any, Final, Protocol, TypeAlias
 from comity.libraries.sql_tracing.dbt_environment import WHEEL_OPTION, reject_dbt_2
 from comity.node.client.stored_data_schemas import Relation
 from comity.protocol.errors import ConfigError
+from comity.steps.dbt.kept_tables import watch_writes
 from comity.steps.dbt.model import DbtModel, get_dbt_error_class
 from comity.steps.dbt.partial_parsing import install_stale_file_check
 from comity.steps.dbt.patching import patch_method
@@ -194,8 +195,10 @@ def install_build_observer(on_built: Callable[[DbtModel], None]) -> None:
     """Patch dbt to call `on_built` for each model that it has built."""
 
     def build_and_report(original: Callable[[], Any], call_arguments: Mapping[str, Any]) -> Any:
+        model = DbtModel(call_arguments["self"].adapter, call_arguments["model"], call_arguments["context"])
+        watch_writes(model)
         result = original()
-        on_built(DbtModel(call_arguments["self"].adapter, call_arguments["model"], call_arguments["context"]))
+        on_built(model)
         return result
 
     run = import_module("dbt.task.run")
@@ -341,6 +344,7 @@ def install_enforcement_hooks(enforcer: ModelEnforcer) -> None:
         model = DbtModel(arguments["self"].adapter, arguments["model"], arguments["context"])
         try:
             _prepare_build(enforcer, model, arguments)
+            watch_writes(model)
             result, is_built = run_materialization(original, arguments["model"], arguments["context"])
         except Exception as exc:
             if reason := enforcer.explain_error(model, exc):

@@ -8,7 +8,6 @@ compiled SQL. It also checks the rows that remain in the model's table from earl
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
@@ -20,6 +19,7 @@ from comity.node.client.model_lineage import ModelLineage
 from comity.node.client.problems import format_truncated_list
 from comity.node.client.step_schemas import ClassifiedColumnKeys
 from comity.protocol.serialization.name_escaping import AssetName
+from comity.steps.dbt.restricting import has_restrictions
 from comity.steps.engines.contents import EngineRows
 from comity.steps.engines.lost_classes import (
     LostClassError,
@@ -54,13 +54,20 @@ class UndeclaredSourcesError(UnwritableError):
         self.columns = columns
 
 
+def is_unrestricted(permitted: PermittedOutput) -> bool:
+    """Check whether a permit is for an internal model that dbt builds exactly as it would without Comity."""
+    return permitted.all_columns and permitted.export is None and not has_restrictions(permitted)
+
+
 def withhold_derived_columns(
-    model: DbtModel, permitted: PermittedOutput, tracer: ModelTracer
+    model: DbtModel, permitted: PermittedOutput, tracer: ModelTracer, built: Sequence[str] | None = None
 ) -> PermittedOutput:
     """Return a dbt model's permit, extended to withhold columns that are derived from withheld data.
 
     The model's compiled SQL shows which input columns each column is derived from, and therefore which classes it
     inherits. If the permit withholds one of those classes, the column is withheld too.
+
+    An unrestricted model is checked twice: before its build as far as possible, and then with the `built` columns.
 
     Raises:
         `UndeclaredSourcesError`: if a column inherits a class that the permit doesn't withhold, and the column's record
@@ -99,6 +106,10 @@ def withhold_derived_columns(
 
     if model.materialized == "metric_view":
         return check(tracer.describe(model, _trace_metric_view(model)))
+    if is_unrestricted(permitted):
+        # The SQL may be a template or have side effects, so only its materialization sends it to the database.
+        lineage = tracer.trace_before_build(model) if built is None else tracer.trace_built(model, built)
+        return check(lineage) if lineage else permitted
     if model.has_header:
         # The query may depend on its `sql_header`, which dbt runs only together with the query.
         sources = trace_column_sources(model.sql, model.dialect)
@@ -111,12 +122,6 @@ def withhold_derived_columns(
             " the model's sql_header into a pre_hook."
         )
         raise build_unwritable_error("columns_undeclared", text)
-    is_unrestricted = permitted.all_columns and not (permitted.columns or permitted.withheld_keys)
-    if model.is_metered and is_unrestricted and not model.has_pre_hooks:
-        # If no column loses a class, there is no need to ask the warehouse how it spells the result's columns.
-        with suppress(UnwritableError):
-            if (lineage := tracer.trace_without_result(model)) and not check(lineage).withheld_keys:
-                return permitted
     model.run_pre_hooks()
     return check(tracer.trace_exactly(model))
 

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from comity.libraries.sql_tracing.dbt_declarations import has_classified_source
 from comity.libraries.sql_tracing.dbt_dialects import DIALECTS, LOCAL_ADAPTERS
-from comity.libraries.sql_tracing.dbt_forecast import has_generated_sql
+from comity.libraries.sql_tracing.dbt_forecast import has_generated_sql, has_unknown_sources
 from comity.libraries.sql_tracing.dbt_support import (
     COLUMN_SETTINGS,
     STANDARD_MATERIALIZATIONS,
@@ -55,6 +55,8 @@ class DbtModel:
         self._context = context
         self.id: str = node.unique_id
         self.has_run_pre_hooks = False
+        self.has_written = True
+        """Whether the materialization may have stored rows. See `steps/dbt/kept_tables.py`."""
         self._are_hooks_postponed = False
         self.traced_columns: set[str] | None = None
         """The case-folded columns that no post-hook has added, if an added one could be a copy of a protected one."""
@@ -101,7 +103,11 @@ class DbtModel:
     def may_hide_renamed_columns(self) -> bool:
         """Whether only the compiled SQL can show that the model renames a column that has a class by its name."""
         is_generated = has_generated_sql(self.node.raw_code) or bool(getattr(self.node, "extra_ctes", ()))
-        return is_generated or has_classified_source(self._context["graph"], self.id)
+        if is_generated or has_classified_source(self._context["graph"], self.id):
+            return True
+        # A source may have no record, and "any column" then gives the forecast no class.
+        reads_source = self.kind != "python" and any(parent.startswith("source.") for parent in self.parents)
+        return reads_source and has_unknown_sources(self.node.raw_code, self.dialect)
 
     @property
     def kind(self) -> str:
@@ -280,6 +286,13 @@ class DbtModel:
         """Check whether this dbt run will add rows to an existing table instead of rebuilding it."""
         return self.is_incremental_or_snapshot and self._will_reuse_relation("table")
 
+    def may_add_to_existing_table(self) -> bool:
+        """Check whether the build may keep existing rows, as any custom materialization can."""
+        if self.materialized in STANDARD_MATERIALIZATIONS:
+            return self.will_add_to_existing_table()
+        # Other adapters have more kinds of relations that keep rows.
+        return not self.is_local or self._will_reuse_relation("table")
+
     def has_hidden_rows(self) -> bool:
         """Check whether a warehouse policy is known to hide rows or values of the existing table from a query."""
         if self.dialect == "snowflake":
@@ -329,6 +342,26 @@ class DbtModel:
                 ):
                     raise
                 self.engine.column_cache[self.stored_rows] = {column.name: column.dtype for column in columns}
+
+    def find_table_columns(self, table: str) -> list[str] | None:
+        """Return the columns of a table that the query reads, or `None` if it doesn't exist at the moment."""
+        is_aborted_by_error = self.dialect in ("postgres", "redshift")
+        connection = self.adapter.connections.get_thread_connection().handle if is_aborted_by_error else None
+        # A savepoint keeps a failure from undoing the pre-hooks. Redshift has none.
+        has_savepoint = self.dialect == "postgres" and bool(connection and connection.info.transaction_status)
+        if has_savepoint:
+            self.engine.run("savepoint comity_lookup")
+        try:
+            return list(self.engine.get_column_types(table))
+        except Exception:  # noqa: BLE001  # each driver has its own exceptions
+            if has_savepoint:
+                self.engine.run("rollback to savepoint comity_lookup")
+            elif connection is not None:
+                connection.rollback()
+            return None
+        finally:
+            if has_savepoint:
+                self.engine.run("release savepoint comity_lookup")
 
     def list_static_columns(self) -> list[str]:
         """Return the columns in a seed's file, or the columns that the project declares for a Python model."""

@@ -6,6 +6,7 @@ Tracing is slow, so a remembered trace is reused if the SQL and the columns of i
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -19,6 +20,7 @@ import msgspec
 
 from comity.libraries.sql_tracing.columns import ALL_COLUMNS, SqlSources, split_source
 from comity.libraries.sql_tracing.dbt_manifest import add_snapshot_sources, list_direct_inputs
+from comity.libraries.sql_tracing.dbt_support import STANDARD_MATERIALIZATIONS
 from comity.libraries.sql_tracing.sources import trace_column_sources
 from comity.node.client import ColumnAnnotationSpec
 from comity.node.client.model_lineage import ModelLineage
@@ -26,6 +28,34 @@ from comity.protocol.serialization.identifiers import sha256
 from comity.steps.dbt.known_columns import KnownColumns, remove_quotes
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.plan import DbtPlan, ModelResultsFile
+
+
+class _TableColumns:
+    """The columns of the tables that one model's query reads, keyed by lowercase name. A missing table has `None`."""
+
+    def __init__(self, model: DbtModel, known: KnownColumns) -> None:
+        self._model = model
+        self._known = known
+        self.columns: dict[str, list[str] | None] = {}
+
+    @property
+    def has_missing(self) -> bool:
+        return None in self.columns.values()
+
+    def look_up(self, _: tuple[str, ...], table: str) -> list[str] | None:
+        if (key := remove_quotes(table).lower()) not in self.columns:
+            # A pre-hook may have changed the table.
+            known = None if self._model.has_pre_hooks else self._known.find(table)
+            self.columns[key] = known or self._model.find_table_columns(table)
+        return self.columns[key]
+
+    def trace(self, result: Sequence[str] | None = None) -> SqlSources:
+        model = self._model
+        sources = trace_column_sources(
+            model.subquery[1:-2], model.engine.parser, self.look_up, result, with_tables=True
+        )
+        # Without its tables' columns, a trace is only a guess.
+        return replace(sources, complete=False) if self.has_missing and result is None else sources
 
 
 class ModelTracer:
@@ -38,6 +68,7 @@ class ModelTracer:
         self.known = KnownColumns()
         self.outdated: dict[str, list[str]] = {}
         """By model ID, the columns that derive from classified ones only according to the remembered lineage."""
+        self._before_build: dict[str, tuple[SqlSources, _TableColumns]] = {}
         self._tables: dict[str, Any] = {}
         for node in (*manifest.sources.values(), *manifest.nodes.values()) if manifest else ():
             if name := getattr(node, "relation_name", None):
@@ -45,30 +76,81 @@ class ModelTracer:
 
     def trace_exactly(self, model: DbtModel) -> ModelLineage:
         """Trace a query that the database can describe, with the names that it gives to the result's columns."""
-        engine = model.engine
-        sql = model.subquery[1:-2]
-        result = list(engine.get_column_types(model.subquery))
-        columns: dict[str, list[str]] = {}
+        result = list(model.engine.get_column_types(model.subquery))
+        tables = _TableColumns(model, self.known)
+        if earlier := self._find_reusable_trace(model, tables, result):
+            return earlier
+        return self._describe_for_reuse(model, tables.trace(result), tables, result)
 
-        def look_up(_: tuple[str, ...], table: str) -> list[str]:
-            if (key := remove_quotes(table).lower()) not in columns:
-                # A pre-hook may have changed the table.
-                known = None if model.has_pre_hooks else self.known.find(table)
-                columns[key] = known or list(engine.get_column_types(table))
-            return columns[key]
+    def trace_before_build(self, model: DbtModel) -> ModelLineage | None:
+        """Trace a query without sending it to the database, or return `None` if only the built table can tell."""
+        self._before_build.pop(model.id, None)
+        if earlier := self._find_same_query(model):
+            return earlier
+        tables = _TableColumns(model, self.known)
+        is_batched = model.is_metered and not model.has_pre_hooks
+        sources = self.known.trace_query(model.engine, model.sql) if is_batched else tables.trace()
+        if sources.complete and not (model.has_pre_hooks or model.has_header):
+            self._before_build[model.id] = sources, tables
+        elif tables.has_missing and model.has_post_hooks and model.materialized in STANDARD_MATERIALIZATIONS:
+            # A pre-hook may create a table that a post-hook drops, so its columns are known only in between.
+            model.run_pre_hooks()
+            tables = _TableColumns(model, self.known)
+            sources = tables.trace()
+            self._before_build[model.id] = sources, tables
+        return self.describe(model, sources) if sources.complete else None
 
-        query = _hash(_get_tracer_version(), engine.parser, sql, self._list_input_names(model))
+    def trace_built(self, model: DbtModel, columns: Sequence[str]) -> ModelLineage:
+        """Trace a model's query to the columns that were built. `columns` is empty if no relation was built."""
+        bookkeeping = model.bookkeeping_columns
+        result = [name for name in columns if model.engine.fold_case(name) not in bookkeeping]
+        sources, tables = self._before_build.get(model.id) or (None, _TableColumns(model, self.known))
+        if sources is None and (earlier := self._find_reusable_trace(model, tables, result)):
+            return earlier
+        sources = sources or tables.trace()
+        spelling = {name.lower(): name for name in result}
+        traced = [(spelling.get(name.lower(), name), found) for name, found in sources.columns]
+        names = {name for name, _ in traced}
+        is_matched = not result or (sources.complete and len(names) == len(traced) and names <= set(result))
+        if not is_matched and sources.complete and len(traced) != len(result):
+            # The table has other columns than the query, and any of them may have taken the place of a missing one.
+            counts = Counter(name for name, _ in traced)
+            unmatched = [found for name, found in traced if counts[name] > 1 or name not in result]
+            is_standard = model.materialized in STANDARD_MATERIALIZATIONS
+            possible = frozenset[str]().union(*unmatched) if is_standard else frozenset({ALL_COLUMNS})
+            traced += [(name, possible) for name in result if name not in names]
+        elif not is_matched:
+            traced += tables.trace(result).columns
+        return self._describe_for_reuse(model, SqlSources(traced), tables, result)
+
+    def _find_same_query(self, model: DbtModel) -> ModelLineage | None:
         earlier = self._plan.lineage.get(model.id)
-        if earlier is not None and earlier.query == query and self._tables.keys() >= set(earlier.tables):
-            for key in earlier.tables:
-                look_up((), self._tables[key].relation_name)
-            if earlier.schemas == _hash(sorted(columns.items()), result):
-                return earlier
-        sources = trace_column_sources(sql, engine.parser, look_up, result, with_tables=True)
+        if earlier is None or not self._tables.keys() >= set(earlier.tables):
+            return None
+        return earlier if earlier.query == self._hash_query(model) else None
+
+    def _find_reusable_trace(
+        self, model: DbtModel, tables: _TableColumns, result: list[str]
+    ) -> ModelLineage | None:
+        if (earlier := self._find_same_query(model)) is None:
+            return None
+        for key in earlier.tables:
+            tables.look_up((), self._tables[key].relation_name)
+        return earlier if earlier.schemas == _hash(sorted(tables.columns.items()), result) else None
+
+    def _describe_for_reuse(
+        self, model: DbtModel, sources: SqlSources, tables: _TableColumns, result: list[str]
+    ) -> ModelLineage:
         lineage = self.describe(model, sources)
-        return replace(
-            lineage, query=query, tables=sorted(columns), schemas=_hash(sorted(columns.items()), result)
-        )
+        # A trace that didn't look up its tables here can't be compared with them later.
+        if model.is_metered and not tables.columns:
+            return lineage
+        schemas = _hash(sorted(tables.columns.items()), result)
+        return replace(lineage, query=self._hash_query(model), tables=sorted(tables.columns), schemas=schemas)
+
+    def _hash_query(self, model: DbtModel) -> str:
+        sql = model.subquery[1:-2]
+        return _hash(_get_tracer_version(), model.engine.parser, sql, self._list_input_names(model))
 
     def trace_without_result(self, model: DbtModel) -> ModelLineage | None:
         """Trace a query without having the database describe it, or return `None` if that leaves it incomplete."""
@@ -94,20 +176,26 @@ class ModelTracer:
         if self._manifest is None or not any(ALL_COLUMNS in note.sources for note in lineage.columns):
             return lineage
         names = {*re.findall(r"\w+", model.sql), *re.findall(r'"([^"]+)"', model.sql)}
-        for parent in self._list_inputs(model):
+        parents = self._list_inputs(model.id)
+        for parent in parents:
             for node in filter(None, (parent, getattr(parent, "defer_relation", None))):
                 relation = model.adapter.Relation.create_from(model.adapter.config, node)
-                if model.adapter.get_relation(relation.database, relation.schema, relation.identifier):
-                    names.update(model.engine.get_column_types(str(relation)))
+                if not model.adapter.get_relation(relation.database, relation.schema, relation.identifier):
+                    continue
+                columns = model.find_table_columns(str(relation))
+                names.update(columns or ())
+                if columns is None and parent.resource_type == "model":
+                    # A table function has no columns to list, but can return those of its own inputs.
+                    parents += self._list_inputs(parent.unique_id)
         classified = set(filter(is_classified, names))
-        columns = [
+        notes = [
             ColumnAnnotationSpec(note.name, sources=sorted(classified.union(note.sources) - {ALL_COLUMNS}))
             if ALL_COLUMNS in note.sources
             else note
             for note in lineage.columns
         ]
         # The names depend on the permit, so the next build has to trace the model again.
-        return ModelLineage(model.id, columns)
+        return ModelLineage(model.id, notes)
 
     def is_remembered(self, model: DbtModel) -> bool:
         """Check whether the intent declares an earlier build's lineage, which may be outdated, for a model."""
@@ -135,18 +223,21 @@ class ModelTracer:
         if model.id not in self._plan.names or model.kind in ("seed", "python"):
             return
         with suppress(Exception), model.read_committed_state():
-            is_exact = not (model.is_metered or model.has_header)
-            if lineage := self.trace_exactly(model) if is_exact else self.trace_without_result(model):
+            if model.is_metered or model.has_header:
+                lineage = self.trace_without_result(model)
+            else:
+                lineage = self.trace_built(model, model.find_table_columns(model.stored_rows) or ())
+            if lineage is not None:
                 self.remember(model, lineage)
 
-    def _list_inputs(self, model: DbtModel) -> list[Any]:
+    def _list_inputs(self, unique_id: str) -> list[Any]:
         if self._manifest is None:
             return []
-        ids = list_direct_inputs(self._manifest.flat_graph, model.id)
+        ids = list_direct_inputs(self._manifest.flat_graph, unique_id)
         return [self._manifest.nodes.get(key) or self._manifest.sources[key] for key in ids]
 
     def _list_input_names(self, model: DbtModel) -> list[str]:
-        return [self._plan.names.get(node.unique_id, "") for node in self._list_inputs(model)]
+        return [self._plan.names.get(node.unique_id, "") for node in self._list_inputs(model.id)]
 
     def _resolve(self, sources: Iterable[str]) -> Sequence[tuple[str, str]]:
         """Pair each source column with the asset of its table, or with an empty string if that is unknown."""

@@ -188,9 +188,10 @@ class StepPlan:
         names = {model: name for name, model in self.ids.items()}
         sources = {names[model]: columns for model, columns in traced.items()}
         started = {names[model] for model in self._results.list_started() - traced.keys() if model in names}
+        columns = {name for result in self._results.read_latest().values() for name in result.columns}
         earlier_intent = step.response.intent
         try:
-            errors = request_follow_up(step, sources, started, log)
+            errors = request_follow_up(step, sources, started, columns, log)
         except StepError as error:
             self.follow_up_errors |= dict.fromkeys(sources, error)
             return dict.fromkeys(traced, describe_failure(error))
@@ -225,6 +226,16 @@ class StepPlan:
         if model is not None:
             self.plan = replace(self.plan, stopped=self.plan.stopped | {model: cause})
         return model is not None
+
+    def stop_readers(self, request: StepRequest, errors: Mapping[str, StepError]) -> None:
+        """Make dbt refuse the models that read the inputs in `errors`, or raise an error if all of the models do."""
+        for name, error in errors.items():
+            readers = {spec.asset for spec in request.outputs if spec.reads is None or name in spec.reads}
+            if readers >= self.ids.keys():
+                raise error
+            cause = CodedReason(next(iter(error.codes), "content_changed"), message=str(error))
+            stopped = {self.ids[reader]: cause for reader in readers if reader in self.ids}
+            self.plan = replace(self.plan, stopped=self.plan.stopped | stopped)
 
     def mark_approved(self, assets: Iterable[str]) -> None:
         """Make dbt refuse these assets if they read environment variables, which the step's approval doesn't cover."""

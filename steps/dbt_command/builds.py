@@ -65,10 +65,11 @@ def start_models(task: DbtTask, step: StepLifecycle, models: DbtModels) -> None:
         raise build_refusal(cause)
     if outputs:
         for name, output in outputs.items():
-            _check_model(task, step, name, output)
+            _check_model(task, step, models, name, output)
         check_model_writes(task, step, models)
         _collect_input_facts(task, step, models)
         _compare_filter_lists(task, step)
+        step.stop_output = models.stop_model
         step.start(
             list(outputs.values()),
             input_kinds=step.classify_inputs(unread="unhashed"),
@@ -98,7 +99,9 @@ def check_model_writes(task: DbtTask, step: StepLifecycle, models: DbtModels) ->
     step.exports.check_direct_writes(step.response, outputs, models.stop_model)
 
 
-def _check_model(task: DbtTask, step: StepLifecycle, name: str, output: PermittedOutput) -> None:
+def _check_model(
+    task: DbtTask, step: StepLifecycle, models: DbtModels, name: str, output: PermittedOutput
+) -> None:
     """Refuse a permit that dbt can't comply with, and warn about a model that seems to send its data elsewhere."""
     project = task.project
     node = task.project.get_node(name)
@@ -106,7 +109,10 @@ def _check_model(task: DbtTask, step: StepLifecycle, name: str, output: Permitte
     if cause := find_unsupported_model(
         name, get_dbt_subject_column(project.manifest, project.ids[name]), way
     ):
-        raise build_refusal(cause)
+        # The execution mode is the same for all models.
+        if way != "staged":
+            raise build_refusal(cause)
+        models.stop_model(replace(cause, parameters={"asset": output.asset}))
     reason = suggest_export(
         name, group=project.get_group(name), folder=get_dbt_folder(node), schema=get_dbt_schema(node)
     )

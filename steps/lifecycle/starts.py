@@ -60,7 +60,7 @@ _DECISION_CHANGED: Final = "not_permitted"
 """
 
 
-def start_outputs(
+def start_outputs(  # noqa: PLR0913
     client: RetryingClient,
     request: StepRequest,
     response: StepResponse,
@@ -72,6 +72,7 @@ def start_outputs(
     sealing: tuple[Collection[str], Keyring] | None = None,
     evidence: Sequence[InputEvidence],
     facts: InputFacts | None = None,
+    can_stop_outputs: bool = False,
 ) -> tuple[StepResponse, dict[AssetPartitionKey, StartedOutput]]:
     """Have the node record that work on some outputs is starting.
 
@@ -87,6 +88,7 @@ def start_outputs(
         sealing: A pair of the assets whose stores support sealing, and the keyring that decrypts those assets' keys.
         evidence: The evidence for the step's inputs, which the node checks before the first start under an intent.
         facts: What the step found out about its filter lists and uploads, which the node checks at the same time.
+        can_stop_outputs: As in `StartRequest`.
 
     Returns:
         The node's latest response, and the started outputs keyed by asset and partition.
@@ -113,7 +115,7 @@ def start_outputs(
 
         # 2. The first request under an intent also carries what the step knows about its inputs.
         if len(remaining) == len(ordered):
-            start = _attach_evidence(start, evidence, facts)
+            start = replace(_attach_evidence(start, evidence, facts), can_stop_outputs=can_stop_outputs)
 
         # 3. Send the request, after fetching the intent's keys and lists.
         try:

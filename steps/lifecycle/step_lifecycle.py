@@ -124,6 +124,8 @@ class StepLifecycle:
     """What the runner knows about its inputs, from which `start` builds the evidence for the node."""
     view_outputs: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
     """The sources of each output that the orchestrator declares as a view, keyed by the output's full ID."""
+    stop_output: Callable[[CodedReason], object] | None = None
+    """Keeps the output in a cause's parameters, and its descendants, from being written, if the runner can do that."""
     _exports: StepExports | None = field(default=None, repr=False)
     _copy_detector: ColumnCopyDetector | None = field(default=None, repr=False)
     _intermediate_key: tuple[str, tuple[SealedFileHeader, bytes]] | None = field(default=None, repr=False)
@@ -460,9 +462,17 @@ class StepLifecycle:
             sealing=(self.sealable_assets, self.keyring),
             evidence=evidence,
             facts=self.input_facts,
+            can_stop_outputs=self.stop_output is not None,
         )
+        self._stop_refused_outputs(self._started_outputs)
         self._started_at = time.monotonic()
         self._loaded_files = LoadedFileMonitor() if self.code is not None else None
+
+    def _stop_refused_outputs(self, started: Mapping[AssetPartitionKey, StartedOutput]) -> None:
+        if self.stop_output is not None:
+            for output in started.values():
+                for cause in output.start.refused_outputs.values():
+                    self.stop_output(cause)
 
     def classify_inputs(self, *, unread: EvidenceKind) -> dict[str, EvidenceKind]:
         """Map the inputs that `read_input` has verified to `hashed`, and all other inputs to `unread`."""
@@ -627,7 +637,9 @@ class StepLifecycle:
             sealing=(self.sealable_assets, self.keyring),
             # The node checked the inputs at the first start, and the step has since read them.
             evidence=(),
+            can_stop_outputs=self.stop_output is not None,
         )
+        self._stop_refused_outputs(started)
         others = (output for output in self.response.outputs if get_output_slot(output) not in unrecorded)
         self.response = replace(response, outputs=[*others, *response.outputs])
         recorded = {slot: each for slot, each in self._started_outputs.items() if slot not in unrecorded}

@@ -48,10 +48,12 @@ def write_project(folder: Path, files: dict[str, str], target: str = "") -> Path
     return folder / "target/manifest.json"
 
 
-def build_dbt_definitions(manifest: Path, *command: str, selects: bool = True) -> dg.Definitions:
+def build_dbt_definitions(
+    manifest: Path, *command: str, selects: bool = True, exclude: str | None = None
+) -> dg.Definitions:
     """Build typical Dagster definitions for a dbt project, with one step for the whole project."""
 
-    @dbt_assets(manifest=manifest)
+    @dbt_assets(manifest=manifest, exclude=exclude)
     def study(context: dg.AssetExecutionContext, dbt: DbtCliResource) -> Iterator[Any]:
         yield from dbt.cli([*(command or ("build",))], context=context if selects else None).stream()
 

@@ -57,10 +57,10 @@ class Shop:
         governed = govern(definitions, home=self.node.home, code_root=self.folder, purpose="study", **options)
         return governed.resolve_implicit_global_asset_job_def()
 
-    def materialize(self, *command, **options):
+    def materialize(self, *command, exclude=None, **options):
         """Run a dbt command as a governed Dagster step, and return the result of the run."""
         run_dbt([DBT, "parse", "--quiet"], self.folder).check_returncode()
-        definitions = build_dbt_definitions(self.folder / "target/manifest.json", *command)
+        definitions = build_dbt_definitions(self.folder / "target/manifest.json", *command, exclude=exclude)
         return self.govern(definitions, **options).execute_in_process(raise_on_error=False)
 
     def build(self, runner):

@@ -7,11 +7,13 @@ applies from its own index.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from functools import cached_property
 from typing import Final
 
 from comity.attestation.evaluation.claims import PermittedGroup, list_permitted_groups
+from comity.node.access_checks.output_refusals import OutputRefusals
 from comity.node.access_checks.request import CoalitionPermit, list_step_permits
 from comity.node.client.problems import RequestRefusedError, format_truncated_list
 from comity.node.client.stored_data_schemas import InputEvidence, RecordGap
@@ -48,7 +50,7 @@ class WaiverRule:
 
 
 def require_reliable_inputs(
-    core: CoalitionCore, intent: bytes, evidence: Sequence[InputEvidence]
+    core: CoalitionCore, intent: bytes, evidence: Sequence[InputEvidence], refusals: OutputRefusals
 ) -> list[str]:
     """Refuse a step that would rely on a record with a blocking gap, and return warnings about its other gaps.
 
@@ -79,7 +81,9 @@ def require_reliable_inputs(
         if asset in blocking or waiver.is_waived(asset, is_requested=entry.is_waived):
             continue
         if rewritten := list_view_sources(coalition, version, known[asset]) & outputs:
-            raise _build_rewritten_source_error(core, asset, min(rewritten))
+            error = _build_rewritten_source_error(core, asset, min(rewritten))
+            refusals.refuse(_index_readers(permits)[asset], error)
+            continue
         if _is_hashed(entry, version):
             continue
         only_blocking = asset in warnings or entry.is_waived
@@ -90,9 +94,21 @@ def require_reliable_inputs(
             blocking[asset] = gaps[0]
         elif gaps:
             warnings[asset] = f"{gaps[0].message} This step reads it without a content hash. {gaps[0].advice}"
-    if blocking:
-        raise _build_gap_error(core, blocking, is_waived=by_asset[min(blocking)].is_waived)
+    readers = _index_readers(permits) if blocking else {}
+    for asset in sorted(blocking):
+        error = _build_gap_error(core, asset, blocking, is_waived=by_asset[asset].is_waived)
+        refusals.refuse(readers[asset], error)
     return list(warnings.values())
+
+
+def _index_readers(permits: Sequence[CoalitionPermit]) -> dict[str, set[str]]:
+    """Return the IDs of the outputs that read each of a step's input assets."""
+    readers = defaultdict[str, set[str]](set)
+    for core, intent, permit in permits:
+        for permitted in list_permitted_groups(intent.body, permit.body.claims):
+            for _, version in iter_permitted_inputs(core, intent, [permitted]):
+                readers[version.body.asset].add(permitted.group.asset)
+    return readers
 
 
 def _is_hashed(entry: InputEvidence, version: Version) -> bool:
@@ -157,9 +173,9 @@ def format_gap_refusal(gap: RecordGap, *, is_waived: bool = False) -> str:
 
 
 def _build_gap_error(
-    core: CoalitionCore, gaps: dict[str, RecordGap], *, is_waived: bool
+    core: CoalitionCore, first: str, gaps: dict[str, RecordGap], *, is_waived: bool
 ) -> RequestRefusedError:
-    first, *others = sorted(gaps)
+    others = sorted(gaps.keys() - {first})
     message = format_gap_refusal(gaps[first], is_waived=is_waived)
     if others:
         names = format_truncated_list([format_local_asset_name(core, asset) for asset in others])

@@ -9,6 +9,7 @@ import msgspec
 
 from comity.attestation.evaluation.evaluator import evaluate_vote_request
 from comity.node.access_checks.list_trust import require_governed_list
+from comity.node.access_checks.output_refusals import OutputRefusals
 from comity.node.access_checks.request import CoalitionPermit
 from comity.node.access_checks.sending import check_step_lists
 from comity.node.client.delivery_schemas import DBT_ORCHESTRATOR
@@ -16,7 +17,7 @@ from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import RefusalRequest, StepRequest
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.applied_lists import AppliedList
-from comity.node.derived_state.assets import resolve_asset_id
+from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
 from comity.node.derived_state.filter_lists import list_lists_in_use
 from comity.node.derived_state.renamed_tables import list_project_filtered_assets
 from comity.node.derived_state.step_lists import StepLists, list_possible_lists
@@ -72,14 +73,23 @@ def predict_start(
     )
     step = _PredictedLists(core, permits, may_send=may_send, defined_assets=request.defined_assets)
     step.has_untraced_inputs = bool(assumed.difference(lists))
+    refusals = OutputRefusals(can_stop_outputs=not may_send)
     try:
         for asset in sorted(step.list_relied_lists()):
-            require_governed_list(core, asset)
-        check_step_lists(core, home, step, permits[0].intent.header.realm, (), request.defined_assets)
+            with refusals.catch(step.list_outputs_relying_on, asset):
+                require_governed_list(core, asset)
+        check_step_lists(
+            core, home, step, permits[0].intent.header.realm, (), request.defined_assets, refusals
+        )
     except RequestRefusedError as exc:
         assets = sorted({output.asset for output in request.outputs})
         message = f"{exc.message} {exc.hint}"
         record_predicted_refusal(core, RefusalRequest(request.run, request.step, assets, message, [exc.code]))
+    for asset, cause in refusals.causes.items():
+        names = [format_local_asset_name(core, asset)]
+        record_predicted_refusal(
+            core, RefusalRequest(request.run, request.step, names, cause.message, [cause.code])
+        )
     return [], relied_on
 
 

@@ -1,0 +1,119 @@
+"""Tests for dbt models whose SQL can run only in their materialization, or whose materialization keeps old rows."""
+
+import re
+
+import pytest
+from dagster_dbt.core import resource
+
+from comity.node.client.column_schemas import ColumnClassesRequest
+from dbt_shop import select
+from study_coalitions import build_policy_toml
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning"),
+]
+
+ENTRIES = {
+    "*/customers": 'internal\ncolumn_classes = { personal = ["email"] }',
+    "*/feed": 'outgoing\nkeep = ["id"]',
+    "*/**": "internal",
+}
+MACROS = """
+{% macro columns() %} id, email as contact {% endmacro %}
+{% materialization templated, default %}
+  {% call statement('main') %}
+    create or replace table {{ this }} as {{ sql | replace('__FILTER__', 'true') | replace('<ROWS>', 'limit 9') }}
+  {% endcall %}
+  {% do adapter.commit() %} {{ return({'relations': [this.incorporate(type='table')]}) }}
+{% endmaterialization %}
+{% materialization once, default %}
+  {% call statement('main') %} create table if not exists {{ this }} as {{ sql }} {% endcall %}
+  {{ run_hooks(post_hooks) }}
+  {% do adapter.commit() %} {{ return({'relations': [this.incorporate(type='table')]}) }}
+{% endmaterialization %}
+"""
+VIEW = "{{ config(materialized='view') }}"
+RENAMED = "select {{ columns() }} from {{ ref('customers') }}"
+TEMPLATE = f"{{{{ config(materialized='templated') }}}} {RENAMED} where __FILTER__"
+MODELS = {
+    "filtered": TEMPLATE,
+    "unparsable": f"{TEMPLATE} <ROWS>",
+    "hooked": """{{ config(materialized='table', post_hook='drop table scratch',
+        pre_hook="create temp table scratch as select * from {{ ref('customers') }}") }}
+        select *, email as contact from scratch -- {{ ref('customers') }}""",
+    "with_header": f"{{{{ config(materialized='table', sql_header='set threads = 1;') }}}} {RENAMED}",
+    "in_file": f"{{{{ config(materialized='external', location='in_file.parquet') }}}} {RENAMED}",
+    "batched": """{{ config(materialized='incremental', incremental_strategy='microbatch', event_time='day',
+        begin=modules.datetime.date.today().isoformat(), batch_size='year') }}
+        select {{ columns() }}, now() as day, upper(region) from {{ ref('customers') }}""",
+    "lookup": f"{{{{ config(materialized='table_function', parameters='wanted') }}}} {RENAMED} where id = wanted",
+    "looked_up": "{{ config(materialized='table') }} select contact as handle from {{ ref('lookup') }}(1)",
+    "numbered": f"{VIEW} select nextval('numbers') as number, email as contact from {{{{ ref('customers') }}}}",
+    "failing_view": f"{VIEW} select cast(email as integer) as contact from {{{{ ref('customers') }}}}",
+}
+
+
+def prepare(shop, **models):
+    shop.start(policy=build_policy_toml(ENTRIES))
+    (shop.folder / "models/repeat_buyers.sql").unlink()
+    (shop.folder / "models/schema.yml").unlink()
+    shop.write("macros", custom=MACROS)
+    shop.write(**models)
+
+
+def list_personal(shop, asset, *columns):
+    classes = shop.node.bridge.find_column_classes(ColumnClassesRequest(asset, list(columns))).classes
+    return [name for name in columns if "personal" in classes.get(name, ())]
+
+
+def predict(shop, runner):
+    """Build in audit mode, and return the predicted refusals' codes."""
+    shop.node.comity("audit-mode", "start", "*/**")
+    assert shop.build(runner)
+    rows = shop.node.comity("audit-mode", "report")["observations"]
+    shop.node.comity("audit-mode", "end", "*/**")
+    return {row["code"] for row in rows if row["outcome"] == "refuse" and row["in_newest"]}
+
+
+@pytest.mark.parametrize("runner", ["command", "dagster"])
+def test_unrestricted_models_are_built_as_without_comity_and_keep_their_classes(shop, runner):
+    prepare(shop, **MODELS)
+    shop.query("create sequence numbers")
+    assert shop.build(runner), shop.read_messages()
+    for name in MODELS.keys() - {"lookup", "looked_up"}:
+        assert list_personal(shop, name, "contact") == ["contact"], name
+    assert list_personal(shop, "looked_up", "handle") == ["handle"]
+    for name in ("filtered", "hooked", "in_file", "batched"):
+        assert list_personal(shop, name, "id") == [], name
+    assert shop.query("select nextval('numbers')") == [(1,)]
+
+
+def test_export_whose_sql_is_a_template_is_refused_until_it_selects_from_an_internal_model(shop):
+    prepare(shop, feed=TEMPLATE)
+    assert predict(shop, "command") == {"restriction_not_enforceable"}
+    shop.query("drop table feed")
+
+    refused = shop.dbt("build").expect(1, feed="error", customers="success")
+    assert "materialization templated" in refused.messages["feed"]
+    assert ("feed",) not in shop.query("show tables")
+
+    shop.write(staged=TEMPLATE, feed=select("staged", materialized="table"))
+    shop.dbt("build").expect(0)
+    assert shop.query("from feed") == [(1,), (2,), (3,)]
+
+
+@pytest.mark.parametrize("runner", ["command", "dagster"])
+def test_table_that_its_materialization_kept_gets_no_new_record(shop, runner, monkeypatch):
+    monkeypatch.setattr(resource, "check_output", lambda _: b"installed: 1.11.0", raising=False)
+    hook = "create or replace table log as select 1 as id"
+    prepare(shop, frozen=select("customers", materialized="once", post_hook=hook))
+    assert shop.build(runner)
+    record = shop.node.get_latest_version("frozen")["actuation"]
+
+    assert not shop.build(runner)
+    assert shop.node.get_latest_version("frozen")["actuation"] == record
+
+    option = re.search(r"`(--exclude \w+)`", shop.read_messages())[1]
+    shop.dbt("build", *option.split()).expect(0)
+    assert predict(shop, runner) == {"content_changed"}
