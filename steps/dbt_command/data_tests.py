@@ -8,7 +8,7 @@ from functools import cache
 from itertools import chain
 from typing import Any
 
-from comity.node.client import CheckRequest, NodeError, ReadRequest
+from comity.node.client import CheckRequest, CodedReason, NodeError, ReadRequest
 from comity.node.client.relation_schemas import InputRelation, RelationsRequest
 from comity.node.client.stored_data_schemas import PartitionName
 from comity.steps.dbt.check_names import name_ambiguous_tests
@@ -18,6 +18,7 @@ from comity.steps.dbt.step_plan import fetch_step_relations
 from comity.steps.dbt_command.task import DbtTask, log_to_dbt
 from comity.steps.lifecycle.check_results import send_check_result
 from comity.steps.lifecycle.errors import ReadRefused, translate_node_error
+from comity.steps.lifecycle.exports import report_predicted_refusal
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.storage.interfaces import UNBOUND
 
@@ -58,8 +59,10 @@ class DataTestReporter:
         # A test that couldn't run says nothing about a version that was already in use.
         if recorded is not None and status != "error" and self._has_read_version(model, recorded):
             version = recorded.actuation
+        only_warns = status == "warn" or (status == "error" and test.config.severity.lower() == "warn")
+        if version is None and self._step.response.in_audit_mode and status != "pass" and not only_warns:
+            self._predict_blocked_readers(test, name)
         if version is not None:
-            only_warns = status == "warn" or (status == "error" and test.config.severity.lower() == "warn")
             request = CheckRequest(
                 name,
                 version,
@@ -77,6 +80,14 @@ class DataTestReporter:
             self._warn_unless_passed(
                 test, status, f"Comity can't confirm that it read the latest version of {name}"
             )
+
+    def _predict_blocked_readers(self, test: Any, name: str) -> None:
+        """Report that a failed test would keep a later command from building the models that read its table."""
+        message = f"Test {test.name} failed, which blocks {name}. Fix its data, or give the test the severity `warn`."
+        for reader, parents in self._task.project.parents.items():
+            if name in parents:
+                cause = CodedReason("observation_failed", parameters={"asset": reader}, message=message)
+                report_predicted_refusal(self._step.client, self._step.request, cause)
 
     def _warn_unless_passed(self, test: Any, status: str, reason: str) -> None:
         if status in ("fail", "error"):
