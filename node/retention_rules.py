@@ -228,6 +228,9 @@ TABLES: Final = {
     "file_lists": TableRetentionRule(pruning="digest NOT IN (SELECT value FROM sources, json_each(lists))"),
     "requests": TableRetentionRule(),
     "deliveries": TableRetentionRule(),
+    "signed_details": TableRetentionRule(),
+    "attempts": TableRetentionRule(),
+    "recipients": TableRetentionRule(),
     "recipient_changes": TableRetentionRule(),
     # The append-only logs. Key renewal starts a new log after the old log.
     "leaves": TableRetentionRule(),

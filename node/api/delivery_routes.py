@@ -23,7 +23,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.derived_state.deliveries import find_delivery
 from comity.node.derived_state.versions import Version, get_version_record
-from comity.node.intents.execution import delivery_order
+from comity.node.intents.execution import attempt_reports, delivery_order
 from comity.node.intents.execution.delivery_observations import record_delivery, require_route
 from comity.protocol.serialization.identifiers import PRODUCTION
 
@@ -65,6 +65,7 @@ async def check_sendable(at: NodeContextParam, body: SendCheckRequest) -> Respon
             require_sendable(
                 core, at.dependencies.home, version, is_second_run=body.is_second_run, imported=imported
             )
+            attempt_reports.begin_attempt(core, version, body)
         except RequestRefusedError as exc:
             delivery_order.note_send_check(core, version, is_refused=True)
             if isinstance(exc, ListChangedError):
@@ -84,6 +85,7 @@ async def confirm_delivery(at: NodeContextParam, body: DeliveryRequest) -> Respo
         core, version = find_authorized_version(at, body.version)
         is_repeat = find_delivery(core, version) is not None
         response = record_delivery(core, version, body)
+        attempt_reports.finish_attempt(core, version)
         being_sent = at.dependencies.leases.list_versions_being_sent()
         is_late = delivery_order.note_overtaken_versions(core, version, being_sent, is_repeat=is_repeat)
         return replace(response, may_have_replaced_newer=is_late)

@@ -60,6 +60,10 @@ class SendCheckRequest:
     """The IDs of the records of the lists that this run has imported, or found unchanged."""
     refuses_emptying: bool = False
     """Whether to refuse a version without rows if the last delivery to its destination, or of its export, had rows."""
+    run: str = ""
+    """The ID of the job's run, which the node saves with the attempt."""
+    date: str = ""
+    """The date that the job used in the file's name, as `YYYY-MM-DD`, if it sends a recipient's feed."""
 
 
 @dataclass(frozen=True, slots=True)

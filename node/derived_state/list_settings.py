@@ -62,11 +62,11 @@ def read_entry_list_settings(rules: str, pattern: str) -> dict[str, str]:
         name, _, value = assignment.partition("=")
         if entry == pattern:
             # A Cedar file that an earlier release decompiled can repeat a setting.
-            settings[name] = min(settings.get(name, value), value, key=_parse_value)
+            settings[name] = min(settings.get(name, value), value, key=parse_setting_value)
     return settings
 
 
-def _parse_value(value: str) -> int:
+def parse_setting_value(value: str) -> int:
     """Convert an age to seconds, or a share to percent."""
     return int(value[:-1]) * _UNIT_SECONDS.get(value[-1], 1)
 
@@ -75,7 +75,7 @@ def read_policy_list_limits(policy: Policy, asset: str) -> ListLimits:
     """Return the limits that one policy sets for a list. As with other settings, only its first entry applies."""
     entry = policy.find_entry(asset) if _parse_list_settings(policy.rules) else None
     settings = read_entry_list_settings(policy.rules, entry.pattern) if entry is not None else {}
-    values = {name: _parse_value(value) for name, value in settings.items()}
+    values = {name: parse_setting_value(value) for name, value in settings.items()}
     return ListLimits(values.get("max_age"), values.get("max_loss", MAX_LOSS_PERCENT_DEFAULT))
 
 

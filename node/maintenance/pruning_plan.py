@@ -37,8 +37,10 @@ from comity.node.store.record_removal import StorePruner
 from comity.node.store.rows import get_record_log
 from comity.protocol.bodies.control_changes import CONTROL_CLAIMS_BY_SUBJECT, get_int_parameter
 from comity.protocol.bodies.deliveries import DELIVERY_CLAIM
+from comity.protocol.bodies.delivery_attempts import ATTEMPT_CLAIMS
 from comity.protocol.bodies.execution import LaunchTicket, MaterializationRecord, Observation
 from comity.protocol.bodies.recipient_changes import RECIPIENT_CLAIM
+from comity.protocol.bodies.recipient_entries import RECIPIENT_ENTRY_CLAIM
 from comity.protocol.decision_inputs.code_reviews import OUTCOMES
 from comity.protocol.decision_inputs.record_dependencies import iter_transitive_dependencies
 from comity.protocol.errors import ConfigError
@@ -248,7 +250,16 @@ def _is_observation_still_needed(observation: SignedRecord, now: int) -> bool:
     """
     record = try_decode_record(observation, Observation)
     return record is not None and (
-        record.body.claim in (RELEASED_TO, COPY_DECLINED, DELIVERY_CLAIM, PREVIEW_CLAIM, RECIPIENT_CLAIM)
+        record.body.claim
+        in (
+            RELEASED_TO,
+            COPY_DECLINED,
+            DELIVERY_CLAIM,
+            PREVIEW_CLAIM,
+            RECIPIENT_CLAIM,
+            RECIPIENT_ENTRY_CLAIM,
+            *ATTEMPT_CLAIMS,
+        )
         or (record.body.claim in (*OUTCOMES, CERTIFIED) and now < record.body.not_after)
     )
 

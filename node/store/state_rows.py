@@ -326,6 +326,14 @@ class DeliveryRow(TableRow, frozen=True):
     details: bytes
 
 
+class SignedDetailsRow(TableRow, frozen=True):
+    """The salted details of an upload attempt or a recipient's entry, by the digest that an observation shows."""
+
+    table = "signed_details"
+    digest: bytes
+    details: bytes
+
+
 class RecipientRow(NodeRow, frozen=True):
     """One revision of a recipient's entry, as JSON. See `node/derived_state/recipients.py`.
 

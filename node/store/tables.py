@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-SCHEMA_VERSION: Final = 14
+SCHEMA_VERSION: Final = 15
 """The current schema version. A store with a higher version was written by a newer release, and is not opened.
 
 Version 14 adds no table. It keeps earlier releases, which would ignore the node-wide database, from opening a store
@@ -236,6 +236,14 @@ CREATE TABLE recipient_changes (
     14: """
 CREATE TRIGGER IF NOT EXISTS refuse_old_backup BEFORE UPDATE ON facts WHEN NEW.value = 'snapshot closed'
 BEGIN SELECT RAISE(ABORT, 'back up this node with Comity 0.9.0 or later'); END""",
+    15: """
+CREATE TABLE signed_details (digest BLOB PRIMARY KEY, details BLOB);
+CREATE TABLE recipients (
+    key VARCHAR, revision BIGINT, at BIGINT, is_removed SMALLINT, restore VARCHAR, salt BLOB, record BLOB, entry BLOB,
+    PRIMARY KEY (key, revision)
+);
+CREATE TABLE attempts (
+    asset VARCHAR, name VARCHAR, at BIGINT, number BIGINT, status VARCHAR, attempt BLOB, PRIMARY KEY (asset, name))""",
 }
 """The table definitions, by the schema version that introduced them. Statements are separated by a semicolon at the end
 of a line.

@@ -6,7 +6,7 @@ The command validates the policy, shows the changes, prompts for confirmation, a
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from functools import cache, partial
@@ -31,6 +31,7 @@ from comity.node.cli.rules.policy_outdated_assets import (
     find_outdated_assets,
     print_outdated_assets,
 )
+from comity.node.cli.rules.policy_recipients import RecipientsPlan, plan_recipients
 from comity.node.cli.terminal.errors import require_confirmation
 from comity.node.cli.terminal.invocation import (
     get_running_command,
@@ -105,13 +106,12 @@ def publish_project_policy(
     *,
     yes: bool,
     accept_loss: bool = False,
+    with_recipients: bool = False,
 ) -> None:
     at = with_default_coalition(at)
     signing = at.load_signing_context()
     current = signing.read_coalition_file()
     files, taxonomy_file = _select_files_to_publish(signing, current, policy_paths, taxonomy_file)
-    concerns: list[str] = []
-    losses: list[str] = []
     with show_progress("checking the rules", as_json=at.as_json):
         sources = read_policies(files)
         before = get_epoch_policies(current, current.epochs[-1])
@@ -124,34 +124,25 @@ def publish_project_policy(
         policies = [*sources, *unchanged_policies]
         assets = fetch_known_assets(at)
         draft_spec = encode_draft_policies(policies, classes)
-        effects = list[ProtectionChange]()
         for source in sources:
-            require_known_classes(
-                source, [other.policy for other in policies if other is not source], before.values()
-            )
+            others = [other.policy for other in policies if other is not source]
+            require_known_classes(source, others, before.values())
             require_member_prefixes(source, decode_epoch(current.epochs[-1]).members)
             require_effective_settings(
                 source, cache(partial(_predict_permits, signing, draft_spec, source.policy, assets))
             )
-            for change, is_weakened in _iter_protection_changes(
-                before.get(source.name), source, assets, current.current_members
-            ):
-                effects.append(change)
-                if change.lost:
-                    (losses if is_weakened else concerns).append(describe_loss(change.asset, change.lost))
-            if source.name in before:
-                losses += PolicyComparison(before[source.name], source.policy).describe_widened_permit_rules(
-                    source.name
-                )
-                losses += (
-                    message for _, message in find_bypassed_filters(before[source.name], source.policy)
-                )
+        effects, losses, concerns = _compare_policies(before, sources, assets, current.current_members)
         _add_derived_tables(signing, draft_spec, effects, losses)
         typos = find_column_typos(at, sources, assets)
+        is_required = not policy_paths and len(current.current_members) == 1
+        recipients = (
+            plan_recipients(signing, files[0].parent, policies, is_required=is_required)
+            if with_recipients
+            else RecipientsPlan()
+        )
         identity = signing.load_organization_identity(at.organization_key, current.coalition)
         draft = draft_next_epoch(current, identity, now(), taxonomy=classes, policies=policies)
     changes = list_draft_changes(draft)
-    epoch = len(current.epochs)
     value: dict[str, Any] = {
         "coalition": current.name,
         "policies": [policy.name for policy in policies],
@@ -161,10 +152,14 @@ def publish_project_policy(
         "outdated": [],
         "in_force": True,
         "missing": [],
+        "recipients": recipients.changes,
     }
+    if recipients.losses and not accept_loss and (yes or not at.is_interactive):
+        raise _build_loss_error(at, [*recipients.losses, *losses], policy_paths, taxonomy_file)
     if not changes:
-        value |= {"epoch": epoch - 1, "warnings": value["warnings"] + typos}
-        _confirm_active_rules(at, signing, value)
+        value |= {"epoch": len(current.epochs) - 1, "warnings": value["warnings"] + typos}
+        _confirm_despite_warnings(at, recipients.losses, yes=accept_loss)
+        _confirm_active_rules(at, signing, value, recipients)
         return
     losses += _list_other_signers_losses(signing, draft, [*losses, *concerns])
     concerns += describe_newly_shared_assets(signing, draft)
@@ -176,11 +171,11 @@ def publish_project_policy(
         *find_misspelled_patterns(files, assets),
         *lint_policies(sources, classes or taxonomy, draft.draft),
     ]
-    value |= {"epoch": epoch, "outdated": find_outdated_assets(signing, draft_spec)}
+    value |= {"epoch": len(current.epochs), "outdated": find_outdated_assets(signing, draft_spec)}
     if not at.as_json:
         _print_policy_changes(Console(), value, effects, [policy.name for policy in unchanged_policies])
     typo_lines = [f"{typo['file']}:{typo['line']}: {typo['message']}; {typo['hint']}" for typo in typos]
-    concerns = [*typo_lines, *losses, *concerns]
+    concerns = [*typo_lines, *recipients.losses, *losses, *concerns]
     is_weakening = bool(losses) and not _is_unused_starter_policy(signing, current)
     if (
         (is_weakening or any(map(is_protection_misspelled, typos)))
@@ -189,6 +184,7 @@ def publish_project_policy(
     ):
         raise _build_loss_error(at, concerns, policy_paths, taxonomy_file)
     _confirm_despite_warnings(at, concerns, yes=yes or accept_loss)
+    recipients.publish(signing)
     value["warnings"] += typos
     value |= _activate_or_propose(
         signing, draft, sign_draft(draft, identity, read_card(signing.home.card), now())
@@ -198,6 +194,28 @@ def publish_project_policy(
         at.as_json,
         partial(_print_publish_result, value=value, has_partners=len(current.current_members) > 1),
     )
+
+
+def _compare_policies(
+    before: Mapping[str, Policy],
+    sources: Sequence[PolicySource],
+    assets: Collection[str],
+    members: Collection[str],
+) -> tuple[list[ProtectionChange], list[str], list[str]]:
+    """Return each asset's change, the losses that require `--accept-loss`, and those that only need a confirmation."""
+    effects: list[ProtectionChange] = []
+    losses: list[str] = []
+    concerns: list[str] = []
+    for source in sources:
+        earlier = before.get(source.name)
+        for change, is_weakened in _iter_protection_changes(earlier, source, assets, members):
+            effects.append(change)
+            if change.lost:
+                (losses if is_weakened else concerns).append(describe_loss(change.asset, change.lost))
+        if earlier is not None:
+            losses += PolicyComparison(earlier, source.policy).describe_widened_permit_rules(source.name)
+            losses += (message for _, message in find_bypassed_filters(earlier, source.policy))
+    return effects, losses, concerns
 
 
 def _list_other_signers_losses(
@@ -431,12 +449,15 @@ def _confirm_despite_warnings(at: SigningOptions, concerns: Sequence[str], *, ye
         require_confirmation("Publish anyway?")
 
 
-def _confirm_active_rules(at: SigningOptions, signing: SigningContext, value: dict[str, Any]) -> None:
+def _confirm_active_rules(
+    at: SigningOptions, signing: SigningContext, value: dict[str, Any], recipients: RecipientsPlan
+) -> None:
+    recipients.publish(signing)
     # An earlier attempt may have saved the rules without reaching the running node.
     _activate(signing, signing.home.coalition)
     if not at.as_json:
         print_coalition_warnings(Console(), value["warnings"])
-    show_lines(value, at.as_json, "These rules are already active.")
+    show_lines(value, at.as_json, *(value["recipients"] or ["These rules are already active."]))
 
 
 def _activate_or_propose(
@@ -498,6 +519,8 @@ def _is_covered_by_asset_summary(change: dict[str, Any]) -> bool:
 
 
 def _print_publish_result(out: Console, value: dict[str, Any], *, has_partners: bool) -> None:
+    for change in value["recipients"]:
+        out.print(change)
     print_outdated_assets(
         out, value["outdated"], value["epoch"], has_partners=has_partners, is_active=value["in_force"]
     )

@@ -47,6 +47,7 @@ from comity.attestation.evaluation.evaluator import evaluate_vote_request
 from comity.attestation.state_machines.requester import PermitNarrowed
 from comity.attestation.state_machines.tracked_intent import UNDECIDED_STATUSES
 from comity.node.access_checks.list_trust import require_lists_imported
+from comity.node.access_checks.recipient_checks import check_step_destination
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import StepRequest, StepResponse
 from comity.node.core.control_records import iter_control_records
@@ -107,6 +108,7 @@ def submit_step(core: CoalitionCore, request: StepRequest, defaults: StepDefault
         `RequestRefusedError`: any error from `draft_step_intents`, or `member_left`, `restore_unconfirmed`, or
             `store_set_back`.
     """
+    request = check_step_destination(core, request)
     if request.route is not None and request.route.source_rows is not None and request.outputs:
         asset = resolve_asset_id(core, request.outputs[0].asset)
         request = replace(request, route=find_covering_route(core, asset, request.route))

@@ -18,6 +18,7 @@ from comity.node.client.step_schemas import StepResponse
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import list_linked_intents
 from comity.node.derived_state.assets import require_governance, resolve_asset_id
+from comity.node.derived_state.deliveries import find_route
 from comity.node.derived_state.filter_lists import get_filter_list_names
 from comity.node.derived_state.step_responses import PERMITTED_OUTCOMES
 from comity.node.intents.deciding import decisions
@@ -28,6 +29,7 @@ from comity.node.intents.drafting.filter_lists import (
 from comity.node.intents.execution.list_indexes import list_compared_indexes
 from comity.node.intents.execution.list_uses import track_extracts
 from comity.node.intents.execution.masked_inputs import InputMaskingAnalyzer, get_key_environment
+from comity.node.intents.execution.pseudonym_holders import require_outputs_separate
 from comity.node.messages.escaping import quote_for_shell
 from comity.node.node_dir import data_keys, subject_indexes
 from comity.node.node_dir.node_directory import NodeDirectory
@@ -145,11 +147,14 @@ def build_permit_values(
 
     step = InputMaskingAnalyzer(core, intent_record, response, get_key_id)
     values = PermitValues({}, {}, *step.find_upstream_masking())
+    for kind in sorted(kinds):
+        if grant is not None and (get_key_id(kind) or not _has_pseudonyms_already(values, response, kind)):
+            values.keys[kind] = _get_authorized_pseudonym_key(grant, home, intent_record, kind)
+    # `comity export` is checked when it sends its file.
+    if find_route(core, intent) is None:
+        require_outputs_separate(core, response, values)
     if grant is None:
         return values
-    for kind in sorted(kinds):
-        if get_key_id(kind) or not _has_pseudonyms_already(values, response, kind):
-            values.keys[kind] = _get_authorized_pseudonym_key(grant, home, intent_record, kind)
     for name in lists:
         exports = _list_outputs_with_opt_out_list(response, name)
         listed = _get_authorized_list(grant, loaded, step, intent, name, in_any_spelling=bool(exports))

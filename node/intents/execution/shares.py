@@ -28,6 +28,7 @@ from comity.node.access_checks.copy_status import (
     iter_partition_copy_statuses,
     list_copy_blockers,
 )
+from comity.node.access_checks.recipient_checks import require_no_recipient
 from comity.node.client.governance_schemas import ReleaseRequest
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.share_commands import format_share_command
@@ -114,6 +115,7 @@ def update_share(core: CoalitionCore, home: NodeDirectory, request: ShareRequest
     else:
         recipients |= _resolve_partner_names(core, request.to)
         _require_shareable(core, asset)
+        require_no_recipient(core, [asset])
     now = core.clock.now()
     share = existing or replace(core.stopped_shares.get(asset, Share(asset, [], now)), since=now)
     share = replace(share, to=sorted(recipients))

@@ -1,0 +1,136 @@
+"""Compares `recipients.toml` with the node's recipients before it is published, and finds the losses of protection."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from comity.node.client import NodeError
+from comity.node.client.recipient_client import fetch_recipients, publish_recipients
+from comity.node.client.recipient_schemas import (
+    RECIPIENTS_FILE,
+    Feed,
+    PublishedRecipient,
+    Recipient,
+    RecipientsRequest,
+)
+from comity.node.coalition.governance_files import NamedPolicy, PolicySource
+from comity.node.coalition.recipients_file import read_recipients
+from comity.node.signing.context import SigningContext
+from comity.protocol.errors import ConfigError
+
+
+@dataclass(frozen=True, slots=True)
+class RecipientsPlan:
+    """What publishing the file would change.
+
+    Attributes:
+        changes: One sentence for each recipient that is added, changed, or removed.
+        losses: One sentence for each change that lets data go somewhere new, or under new terms.
+    """
+
+    recipients: list[Recipient] = field(default_factory=list[Recipient])
+    changes: list[str] = field(default_factory=list[str])
+    losses: list[str] = field(default_factory=list[str])
+
+    def publish(self, signing: SigningContext) -> None:
+        if self.changes:
+            publish_recipients(signing.create_operator_client(), RecipientsRequest(self.recipients))
+
+
+def plan_recipients(
+    signing: SigningContext,
+    folder: Path,
+    policies: Iterable[PolicySource | NamedPolicy],
+    *,
+    is_required: bool,
+) -> RecipientsPlan:
+    """Read the file in `folder`, and compare it with the node's recipients.
+
+    Args:
+        is_required: Whether this is the project's own policy folder, where the file can't be missing by design.
+    """
+    path = folder / RECIPIENTS_FILE
+    if not path.exists():
+        if is_required:
+            _require_none_published(signing, path)
+        return RecipientsPlan()
+    purposes = {purpose.name for each in policies for purpose in each.policy.purposes}
+    plan = RecipientsPlan(read_recipients(path, purposes))
+    published = {
+        each.entry.key: each for each in fetch_recipients(signing.create_operator_client()).recipients
+    }
+    for recipient in plan.recipients:
+        before = published.pop(recipient.key, None)
+        if before is None or before.state == "removed":
+            exports = ", ".join(feed.export for feed in recipient.files)
+            plan.changes.append(f"Added the recipient {recipient.key}.")
+            plan.losses.append(
+                f"The new recipient {recipient.key} ({recipient.name}) will get {exports} at {recipient.to}"
+            )
+        elif before.entry != recipient:
+            plan.changes.append(f"Changed the recipient {recipient.key}.")
+            plan.losses.extend(f"{recipient.key}: {loss}" for loss in _iter_losses(before.entry, recipient))
+        elif before.state == "restored":
+            plan.changes.append(f"Confirmed the recipient {recipient.key} after the restore.")
+    plan.changes.extend(f"Removed the recipient {key}." for key in _list_current_keys(published))
+    return plan
+
+
+def _list_current_keys(published: Mapping[str, PublishedRecipient]) -> list[str]:
+    return [key for key, each in published.items() if each.state != "removed"]
+
+
+def _require_none_published(signing: SigningContext, path: Path) -> None:
+    """Refuse a missing file if the node has recipients, because deleting it may have been meant to end them."""
+    try:
+        response = fetch_recipients(signing.create_reader_client())
+    except (NodeError, ConfigError):
+        # A policy can be published while the node is stopped.
+        return
+    if keys := _list_current_keys({each.entry.key: each for each in response.recipients}):
+        raise ConfigError(
+            f"Nothing was published, because {path} was not found, and the node has the recipients {', '.join(keys)}."
+            " Restore the file. To remove every recipient, leave the file empty."
+        )
+
+
+def _iter_losses(before: Recipient, after: Recipient) -> Iterator[str]:
+    if after.to != before.to:
+        yield f"files will go to {after.to} instead of {before.to}"
+    if after.name != before.name:
+        yield f"files will be recorded as sent to {after.name} instead of {before.name}"
+    if after.purpose != before.purpose:
+        yield f"the purpose will be {after.purpose} instead of {before.purpose}"
+    if before.until and (not after.until or after.until > before.until):
+        yield f"deliveries will continue after {before.until}"
+    if after.encrypt_to != before.encrypt_to:
+        yield "the encryption key will change" if after.encrypt_to else "files will no longer be encrypted"
+    for other in sorted(set(after.joins_with) - set(before.joins_with)):
+        yield f"its pseudonyms may be joined with those of {other}"
+    earlier = {feed.export: feed for feed in before.files}
+    for feed in after.files:
+        if feed.export in earlier:
+            yield from (f"{feed.export} {loss}" for loss in _iter_feed_losses(earlier[feed.export], feed))
+        else:
+            yield f"it will also get {feed.export}"
+
+
+def _iter_feed_losses(before: Feed, after: Feed) -> Iterator[str]:
+    if (after.source, after.table) != (before.source, before.table):
+        yield f"will be read from {_describe_source(after)} instead of {_describe_source(before)}"
+    for setting in ("csv", "source_asset", "unrecorded"):
+        if getattr(after, setting) != getattr(before, setting):
+            yield f"will be read with another `{setting}` setting"
+    if after.lists != before.lists:
+        yield "will import other lists, or read them differently"
+    if after.name != before.name:
+        yield f"will be named {after.name} instead of {before.name}"
+    for option in ("allow_row_security", "allow_missing_columns", "allow_empty"):
+        if getattr(after, option) and not getattr(before, option):
+            yield f"will be sent with `{option}`"
+
+
+def _describe_source(feed: Feed) -> str:
+    return f"{feed.table} in {feed.source}" if feed.table else feed.source

@@ -1,0 +1,198 @@
+"""Defines the API types for recipients, their feeds, and the attempts to send an export.
+
+A *recipient* is an outside party that gets files and runs no node. A *feed* is one export for one recipient.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, field
+from datetime import date
+from typing import Final, Literal, TypeAlias
+
+from comity.protocol.errors import ConfigError
+
+RECIPIENTS_FILE: Final = "recipients.toml"
+RECIPIENTS_MAX: Final = 1_000
+"""The maximum number of recipients in the file. A node compares the location of each with that of every other."""
+_DATE_FIELD: Final = re.compile(r"\{date(?::((?:%[YymdjbBGV]|[\w./-])+))?\}")
+
+AttemptStatus: TypeAlias = Literal["delivered", "failed", "unconfirmed"]
+"""`unconfirmed` means that the destination may have the file, so it counts as a possible disclosure."""
+RecipientState: TypeAlias = Literal["active", "ended", "removed", "restored"]
+"""`restored` means that the node was restored from a backup, and the file hasn't been published since."""
+FeedState: TypeAlias = Literal["ok", "failed", "unconfirmed", "overdue", "never_sent", "stopped"]
+"""`stopped` means that the feed's recipient has ended or was removed."""
+
+
+def format_file_name(template: str, day: date) -> str:
+    """Replace `{date}` and `{date:FORMAT}` in a feed's name, or raise `ConfigError` if it has any other field."""
+    name = _DATE_FIELD.sub(lambda match: day.strftime(match[1] or "%Y-%m-%d"), template)
+    if re.search(r"[{}*?#\[]", name):
+        raise ConfigError(
+            "a name can contain {date} or a format such as {date:%Y%m%d}, but none of { } * ? # ["
+        )
+    return name
+
+
+@dataclass(frozen=True, slots=True)
+class CsvOptions:
+    """How to read a CSV source or list. The fields are those of the options of `comity export`."""
+
+    separator: str = ""
+    encoding: str = ""
+    decimal: str = ""
+    header: int = 0
+    units: bool | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class FeedList:
+    """A filter list that a feed imports, from a file or from a table in the feed's database."""
+
+    asset: str
+    source: str
+    id_column: str
+    csv: CsvOptions = field(default_factory=CsvOptions)
+
+
+@dataclass(frozen=True, slots=True)
+class Feed:
+    """One file that a recipient gets. The fields without a description are those of the options of `comity export`."""
+
+    export: str
+    """The export's name, without the organization's domain."""
+    source: str
+    name: str
+    """The file's name, in which `{date}` or `{date:FORMAT}` stands for the delivery's date."""
+    table: str = ""
+    lists: list[FeedList] = field(default_factory=list[FeedList])
+    csv: CsvOptions = field(default_factory=CsvOptions)
+    source_asset: str = ""
+    unrecorded: bool = False
+    allow_row_security: bool = False
+    allow_missing_columns: bool = False
+    allow_empty: bool = False
+    new_pseudonym_key: str = ""
+    """The ID of a pseudonym key that may replace the one in the feed's last delivery."""
+
+
+@dataclass(frozen=True, slots=True)
+class Recipient:
+    """One entry of `recipients.toml`."""
+
+    key: str
+    """The name of the entry's table, which commands use."""
+    name: str
+    purpose: str
+    to: str
+    """The directory that receives the files: an absolute path or a normalized URL, which ends with a slash."""
+    files: list[Feed]
+    contact: str = ""
+    until: str = ""
+    """The last day, in UTC, on which a file may be sent, as `YYYY-MM-DD`. It is empty if there is no end."""
+    expect_every_s: int = 0
+    """The time without a delivery after which a feed is overdue, or 0."""
+    encrypt_to: str = ""
+    """The recipient's OpenPGP public key, in ASCII armor."""
+    joins_with: list[str] = field(default_factory=list[str])
+    """The keys of the recipients that may get the same pseudonyms, if their entries list this one too."""
+
+
+@dataclass(frozen=True, slots=True)
+class PublishedRecipient:
+    """A recipient's latest published entry. A removed recipient retains its last entry."""
+
+    entry: Recipient
+    state: RecipientState
+    published_at: int
+    record: str
+    """The ID of the observation that contains the entry's salted digest."""
+
+
+@dataclass(frozen=True, slots=True)
+class RecipientsRequest:
+    """A request to replace all of the node's recipients."""
+
+    recipients: list[Recipient]
+
+
+@dataclass(frozen=True, slots=True)
+class Attempt:
+    """One attempt of `comity export` to send a file."""
+
+    asset: str
+    """The export's ID."""
+    run: str
+    at: int
+    """When the node first heard of the attempt."""
+    status: AttemptStatus
+    destination: str
+    recipient: str = ""
+    """The recipient's key, or an empty string if the export had no recipient."""
+    date: str = ""
+    """The date that the job used in the file's name, as `YYYY-MM-DD`, if it sent a recipient's feed."""
+    version: str = ""
+    """The ID of the materialization record, if the attempt got that far."""
+    rows: int = 0
+    columns: list[str] = field(default_factory=list[str])
+    cause: str = ""
+    """The cause code that the job reported, if it didn't deliver the file."""
+    declared_recipient: str = ""
+    pseudonym_keys: list[str] = field(default_factory=list[str])
+    """The IDs of the keys of the file's pseudonyms, including inherited ones."""
+
+
+@dataclass(frozen=True, slots=True)
+class AttemptFailureRequest:
+    """A report that a run of `comity export` didn't deliver its file. A run that waits for a decision sends none."""
+
+    asset: str
+    run: str
+    destination: str
+    cause: str
+    recipient: str = ""
+    date: str = ""
+    version: str = ""
+    may_have_arrived: bool = False
+    """Whether the destination may have the file or, on an SFTP server, any part of it."""
+
+
+@dataclass(frozen=True, slots=True)
+class FeedStatus:
+    """The current state of a recipient's feed, or of an export that has no recipient."""
+
+    asset: str
+    """The export's ID."""
+    recipient: str
+    state: FeedState
+    last_attempt: Attempt | None = None
+    last_delivery: Attempt | None = None
+    due_at: int = 0
+    """When the feed became or will become overdue, or 0."""
+
+
+@dataclass(frozen=True, slots=True)
+class UnknownPeriod:
+    """The time between a backup and its restore, whose attempts the node has lost."""
+
+    start: int
+    end: int
+
+
+@dataclass(frozen=True, slots=True)
+class RecipientsResponse:
+    """The recipients and feeds that the caller may see."""
+
+    recipients: list[PublishedRecipient]
+    feeds: list[FeedStatus]
+    unknown_periods: list[UnknownPeriod]
+    today: str
+    """The node's date in UTC, as `YYYY-MM-DD`."""
+
+
+@dataclass(frozen=True, slots=True)
+class AttemptsResponse:
+    """The attempts to send one export, oldest first."""
+
+    attempts: list[Attempt]

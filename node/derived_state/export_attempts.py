@@ -1,0 +1,74 @@
+"""Reads the attempts of `comity export` to send a file, and derives whether each feed is healthy.
+
+An attempt is local state. The node saves it as unconfirmed at the file's last check, before any byte is sent.
+Deliveries from before 0.9.0 have a signed observation, but no attempt.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import Final
+
+import msgspec
+
+from comity.node.client.recipient_schemas import Attempt, FeedState, FeedStatus, PublishedRecipient
+from comity.node.core.core import CoalitionCore
+from comity.node.derived_state.recipients import find_feed, get_feed_asset, list_recipients
+from comity.node.store.rows import DAY_S
+from comity.node.store.state_rows import AttemptRow
+
+PROBLEM_STATES: Final[tuple[FeedState, ...]] = ("failed", "unconfirmed", "overdue")
+UNSENT_EXPORT_SHOWN_S: Final = 7 * DAY_S
+"""How long a failure is reported for an export that has no recipient and no delivery, whose name may be a typo."""
+
+_DECODER: Final = msgspec.json.Decoder(Attempt)
+
+
+def list_attempts(core: CoalitionCore, asset: str = "") -> list[Attempt]:
+    """Return the attempts to send one export or all exports, oldest first."""
+    rows = core.coalitions.node_state.find_all(AttemptRow, *filter(None, [asset]))
+    return [_DECODER.decode(row.attempt) for row in sorted(rows, key=lambda row: (row.at, row.number))]
+
+
+def list_feed_statuses(core: CoalitionCore) -> list[FeedStatus]:
+    """Return the state of each recipient's feeds, and of each export that `comity export` sends without a recipient."""
+    by_asset = defaultdict[str, list[Attempt]](list)
+    for attempt in list_attempts(core):
+        by_asset[attempt.asset].append(attempt)
+
+    statuses: list[FeedStatus] = []
+    recipients = list_recipients(core)
+    for recipient in recipients:
+        for asset in dict.fromkeys(get_feed_asset(core, feed) for feed in recipient.entry.files):
+            own = [attempt for attempt in by_asset.get(asset, ()) if attempt.recipient == recipient.entry.key]
+            statuses.append(_derive_status(core, asset, recipient, own))
+
+    for asset, attempts in sorted(by_asset.items()):
+        # An export that was taken out of a recipient's files is no longer expected to arrive.
+        if attempts[-1].recipient or any(find_feed(core, each.entry, asset) for each in recipients):
+            continue
+        was_sent = any(attempt.status != "failed" for attempt in attempts)
+        if was_sent or core.clock.now() - attempts[-1].at < UNSENT_EXPORT_SHOWN_S:
+            statuses.append(_derive_status(core, asset, None, attempts))
+    return statuses
+
+
+def _derive_status(
+    core: CoalitionCore, asset: str, recipient: PublishedRecipient | None, attempts: Sequence[Attempt]
+) -> FeedStatus:
+    last = attempts[-1] if attempts else None
+    delivered = next((attempt for attempt in reversed(attempts) if attempt.status == "delivered"), None)
+    key = recipient.entry.key if recipient else ""
+    if recipient is not None and recipient.state in ("ended", "removed"):
+        return FeedStatus(asset, key, "stopped", last, delivered)
+
+    due_at = 0
+    if recipient is not None and recipient.entry.expect_every_s:
+        due_at = (delivered.at if delivered else recipient.published_at) + recipient.entry.expect_every_s
+    state: FeedState = "ok" if delivered else "never_sent"
+    if last is not None and last.status != "delivered":
+        state = last.status
+    elif due_at and core.clock.now() > due_at:
+        state = "overdue"
+    return FeedStatus(asset, key, state, last, delivered, due_at)

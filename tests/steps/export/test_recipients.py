@@ -1,0 +1,239 @@
+"""Tests where the node lets an export go, whose pseudonyms a recipient may get, and how recipients are published."""
+
+import re
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from pathlib import Path
+
+import pandas as pd
+import pytest
+import trio
+
+from comity import Asset, StepError
+from comity.node.client import NodeClient, NodeError
+from comity.node.client.recipient_client import fetch_attempts, fetch_job_recipients, publish_recipients
+from comity.node.client.recipient_schemas import Feed, Recipient, RecipientsRequest
+from export_destinations import open_destination
+from export_shop import read_sent_rows
+from recipient_shop import PLAIN, PSEUDONYMIZED, build_entry, publish, read_recipients, start_project
+from shifted_clock import ShiftedClock
+from study_coalitions import back_up_node, restore_node
+from worker_host import run_worker_host
+
+pytestmark = pytest.mark.slow
+RX = build_entry("rxco", "rx")
+FIT = build_entry("fitco", "fit", "coaching")
+ROWS = pd.DataFrame({"id": ["7", "8"], "region": ["north", "south"]})
+
+
+def send(shop, export, to, *options):
+    """Run an export, and return its cause codes, after checking that the file exists only if there are none."""
+    report = shop.export(*options, asset=f"exports/{export}", to=to, status=None)
+    codes = [cause["code"] for cause in report.get("causes", [])]
+    assert "://" in to or Path(to).exists() == (not codes)
+    return codes
+
+
+def test_export_and_location_must_belong_to_the_same_recipient(shop):
+    start_project(shop, {"rx": PLAIN, "fit": PLAIN, "other": PLAIN}, RX + FIT)
+    Path("out/rxco2").mkdir()
+    Path("link").symlink_to("out/fitco")
+
+    for export, to in [
+        ("rx", "out/fitco/a.csv"),
+        ("rx", "out/rxco2/a.csv"),
+        ("rx", "out/rxco/../a.csv"),
+        ("rx", "a.csv"),
+        ("other", "out/rxco/a.csv"),
+        ("other", "link/a.csv"),
+    ]:
+        assert send(shop, export, to) == ["destination_not_allowed"]
+    assert send(shop, "rx", "out/rxco/a.csv", "--purpose", "coaching") == ["destination_not_allowed"]
+    assert not send(shop, "other", "out/rxco2/a.csv")
+    assert not send(shop, "rx", "out/rxco/a.csv")
+
+    *failed, delivered = fetch_attempts(shop.node.bridge, "exports/rx")
+    assert {attempt.status for attempt in failed} == {"failed"}
+    assert (delivered.status, delivered.recipient, delivered.rows) == ("delivered", "rxco", 3)
+
+
+def test_no_other_runner_writes_or_reads_a_recipients_export(shop):
+    start_project(shop, {"rx": PLAIN})
+    shop.record(Asset("exports/rx"), ROWS)
+    publish(shop, RX, "--accept-loss")
+
+    with pytest.raises(StepError) as caught:
+        shop.record(Asset("exports/rx"), ROWS)
+    assert list(caught.value.codes) == ["destination_not_allowed"]
+    with pytest.raises(NodeError) as refused:
+        shop.node.bridge.submit_step(shop.node.build_step_request("upload", "exports/rx"))
+    assert refused.value.code == "destination_not_allowed"
+
+
+def test_ended_or_removed_recipient_stays_ended_until_the_file_is_edited(shop, monkeypatch):
+    clock = ShiftedClock(monkeypatch)
+    tomorrow = datetime.now(UTC).date() + timedelta(days=1)
+    ending = build_entry("rxco", "rx", more=f"until = {tomorrow}")
+    start_project(shop, {"rx": PLAIN}, ending)
+    assert not send(shop, "rx", "out/rxco/a.csv")
+    clock.day = 2
+    assert send(shop, "rx", "out/rxco/b.csv") == ["recipient_inactive"]
+
+    # Neither a review nor --yes extends the contract.
+    publish(shop, RX, status=2)
+    send(shop, "new", "new.csv")
+    shop.node.comity("policy", "review", "--yes", status=None)
+    assert send(shop, "rx", "out/rxco/b.csv") == ["recipient_inactive"]
+    publish(shop, RX, "--accept-loss")
+    assert not send(shop, "rx", "out/rxco/b.csv")
+
+    # A missing file is an error, and an empty one removes the recipient without freeing its export.
+    Path("comity/recipients.toml").unlink()
+    shop.node.comity("policy", "publish", "--yes", status=2)
+    publish(shop, "")
+    assert send(shop, "rx", "out/rxco/c.csv") == send(shop, "rx", "c.csv") == ["recipient_inactive"]
+    assert [feed.state for feed in read_recipients(shop).feeds if feed.recipient] == ["stopped"]
+
+
+def test_only_changes_that_send_more_need_accepting(shop):
+    Path("comity").mkdir()
+    for name in ("old", "new"):
+        Path(f"comity/{name}.asc").write_text(f"-----BEGIN PGP PUBLIC KEY BLOCK-----\r\n{name}\r\n")
+    base = build_entry("rxco", "rx", more='until = 2099-06-30\nencrypt_to = "old.asc"')
+    start_project(shop, {"rx": PLAIN, "fit": PLAIN}, base)
+    (published,) = read_recipients(shop).recipients
+    assert published.entry.encrypt_to.endswith("\nold")
+    assert send(shop, "rx", "out/rxco/a.csv") == ["destination_not_allowed"]
+
+    for text in [
+        base + FIT,
+        base.replace("2099-06-30", "2099-07-01"),
+        base.replace("out/rxco", "out/elsewhere"),
+        base.replace("customers.csv", "staff.csv"),
+        base.replace("pharmacy", "coaching"),
+        base.replace("old.asc", "new.asc"),
+        base.replace("exports/rx", "exports/fit"),
+        base + 'lists = { "lists/opt_outs" = { file = "none.csv", id = "id" } }\n',
+    ]:
+        publish(shop, text, status=2)
+        assert read_recipients(shop).recipients == [published]
+    publish(shop, base.replace("2099-06-30", '2099-06-29\ncontact = "desk"\nexpect_every = "26h"'))
+    assert read_recipients(shop).recipients[0].entry.expect_every_s == 26 * 3_600
+
+
+def test_two_recipients_share_pseudonyms_only_if_both_entries_say_so(shop):
+    same_purpose = partial(build_entry, "fitco", "fit")
+    start_project(shop, {"rx": PSEUDONYMIZED, "fit": PSEUDONYMIZED}, RX + same_purpose())
+    assert not send(shop, "rx", "out/rxco/a.csv")
+    assert send(shop, "fit", "out/fitco/a.csv") == ["pseudonyms_joinable"]
+    publish(shop, RX + same_purpose(more='joins_with = ["rxco"]'), "--accept-loss")
+    assert send(shop, "fit", "out/fitco/a.csv") == ["pseudonyms_joinable"]
+
+    publish(shop, RX + FIT, "--accept-loss")
+    assert not send(shop, "fit", "out/fitco/a.csv")
+    theirs = read_sent_rows("out/rxco/a.csv")["id"]
+    assert set(theirs).isdisjoint(read_sent_rows("out/fitco/a.csv")["id"])
+
+    # With both entries' consent, the feed's key changes, which its entry must accept too.
+    joined = build_entry("rxco", "rx", more='joins_with = ["fitco"]') + same_purpose(
+        more='joins_with = ["rxco"]'
+    )
+    publish(shop, joined, "--accept-loss")
+    report = shop.export(asset="exports/fit", to="out/fitco/b.csv", status=1)
+    assert [cause["code"] for cause in report["causes"]] == ["pseudonym_key_changed"]
+    publish(shop, joined + re.search(r"`(new_pseudonym_key.*?)`", report["error"]["message"])[1])
+    assert not send(shop, "fit", "out/fitco/b.csv")
+    assert read_sent_rows("out/fitco/b.csv")["id"] == theirs
+
+
+@pytest.mark.parametrize("is_written_first", [True, False])
+def test_declared_recipient_and_recipient_get_different_pseudonyms(shop, is_written_first):
+    exports = {"rx": PSEUDONYMIZED, "manual": f'{PSEUDONYMIZED}\ndeclared_recipient = "Other Ltd."'}
+    start_project(shop, exports, RX)
+    write = partial(shop.record, Asset("exports/manual"), ROWS, purpose="pharmacy")
+    if is_written_first:
+        write()
+        assert send(shop, "rx", "out/rxco/a.csv") == ["pseudonyms_joinable"]
+    else:
+        assert not send(shop, "rx", "out/rxco/a.csv")
+        with pytest.raises(StepError) as caught:
+            write()
+        assert list(caught.value.codes) == ["pseudonyms_joinable"]
+
+
+def test_inherited_pseudonyms_go_to_only_one_recipient(shop):
+    start_project(shop, {"rx": PLAIN, "fit": PLAIN}, RX + FIT)
+    policy = Path("comity/policy.toml")
+    upstream = '[[assets]]\npattern = "*/people"\ndata_class = "internal"\npseudonymize = ["id"]\n'
+    policy.write_text(policy.read_text().replace("[[assets]]", f"{upstream}[[assets]]", 1))
+    publish(shop, RX + FIT)
+    shop.record(Asset("people", file="people.parquet"), ROWS)
+
+    shop.export(asset="exports/rx", source="people.parquet", to="out/rxco/a.csv")
+    report = shop.export(asset="exports/fit", source="people.parquet", to="out/fitco/a.csv", status=1)
+    assert [cause["code"] for cause in report["causes"]] == ["pseudonyms_joinable"]
+
+
+def test_restored_node_sends_nothing_until_the_file_is_published_again(shop):
+    start_project(shop, {"rx": PLAIN}, RX)
+    restore_node(shop.harness, shop.node, back_up_node(shop.node))
+    shop.node.comity("node", "restore", "--confirm")
+
+    assert send(shop, "rx", "out/rxco/a.csv") == ["recipient_inactive"]
+    assert len(read_recipients(shop).unknown_periods) == 1
+    publish(shop, RX)
+    assert not send(shop, "rx", "out/rxco/a.csv")
+
+
+def test_feed_is_overdue_after_its_period_and_failed_until_the_next_delivery(shop, monkeypatch):
+    clock = ShiftedClock(monkeypatch)
+    start_project(shop, {"rx": PLAIN}, build_entry("rxco", "rx", more='expect_every = "26h"'))
+    states = []
+    for day, source in [(0, ""), (0, "customers.csv"), (2, ""), (2, "missing.csv"), (2, "customers.csv")]:
+        clock.day = day
+        if source:
+            shop.export(asset="exports/rx", source=source, to="out/rxco/a.csv", status=None)
+        states += (feed.state for feed in read_recipients(shop).feeds)
+    assert states == ["never_sent", "ok", "overdue", "failed", "ok"]
+
+
+def test_export_without_a_recipient_changes_its_server_only_with_the_printed_entry(shop, tmp_path):
+    start_project(shop, {"rx": PLAIN})
+    for name in ("s3", "sftp"):
+        (tmp_path / name).mkdir()
+    with open_destination("s3", tmp_path / "s3") as first:
+        assert not send(shop, "rx", first.url)
+    with open_destination("sftp", tmp_path / "sftp") as second:
+        report = shop.export(asset="exports/rx", to=second.url, status=1)
+        assert [cause["code"] for cause in report["causes"]] == ["destination_not_allowed"]
+        assert not send(shop, "rx", "local.csv")
+
+        entry = re.search(r'\[vendor\].*\.csv"', report["error"]["message"], re.DOTALL)[0]
+        publish(
+            shop, entry.replace("PURPOSE", "pharmacy").replace("SOURCE", "customers.csv"), "--accept-loss"
+        )
+        assert not send(shop, "rx", second.url)
+
+
+async def test_worker_reads_only_the_feeds_in_its_scope_and_cannot_publish(temp_dir):
+    files = [Feed(f"plain/{name}", "in.csv", f"{name}.csv") for name in "ab"]
+    request = RecipientsRequest(
+        [
+            Recipient("both", "Both", "study", "/both/", files),
+            Recipient("one", "One", "study", "/one/", files[:1]),
+        ]
+    )
+
+    def check(operator, worker):
+        publish_recipients(operator, request)
+        (visible,) = fetch_job_recipients(worker).recipients
+        assert (visible.entry.key, visible.entry.files) == ("both", files[1:])
+        with pytest.raises(NodeError):
+            publish_recipients(worker, RecipientsRequest([]))
+        with pytest.raises(NodeError) as caught:
+            fetch_attempts(worker, "plain/a")
+        assert caught.value.code == "outside_of_token"
+
+    async with run_worker_host(temp_dir) as served:
+        worker = NodeClient.from_worker_access(await served.issue("exporter", "plain/b"))
+        await trio.to_thread.run_sync(check, NodeClient.from_directory(served.node.home.path, "operator"), worker)
