@@ -20,10 +20,17 @@ from comity.steps.node_access.node_location import create_node_client, find_conf
 from comity.steps.node_access.retrying_client import RetryingClient
 from comity.steps.python_api.step import log
 
-PENDING_OUTCOMES: Final = ("defer", "held")
-"""The outcomes of a run that waits for a decision, which is not a failure."""
 REPORT_WAIT_S: Final = 3.0
 """How long a worker waits for its node to report a failure. A scheduler that sent SIGTERM will soon kill the job."""
+
+
+def is_waiting_for_decision(error: BaseException) -> bool:
+    """Check whether an export only waits for an approval or a quorum. Giving up on its turn is a failure."""
+    return (
+        isinstance(error, StepError)
+        and error.outcome in ("defer", "held")
+        and "lease_held" not in error.codes
+    )
 
 
 @dataclass(slots=True)
@@ -53,13 +60,13 @@ class ExportAttempt:
         try:
             yield
         except BaseException as exc:
-            if not (isinstance(exc, StepError) and exc.outcome in PENDING_OUTCOMES):
+            if not is_waiting_for_decision(exc):
                 self.report_failure(self._choose_cause(exc))
             raise
 
     def report_failure(self, cause: str) -> None:
         """Report that the current version, or else the run, wasn't delivered. An error here must not hide the cause."""
-        if self.is_dry_run:
+        if self.is_dry_run or not self.asset:
             return
         request = AttemptFailureRequest(
             escape_asset_name(self.asset),

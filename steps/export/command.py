@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import tempfile
 from collections.abc import Callable, Generator, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from itertools import chain
 from pathlib import Path
 from typing import Any, Final
 
-from comity.node.client import NodeError, StepRequest
+from comity.node.client import CodedReason, NodeError, StepRequest
 from comity.node.client.connections import DEFAULT_OUTAGE_WAIT_S, resolve_outage_wait
 from comity.node.client.delivery_schemas import (
     EXPORT_ORCHESTRATOR,
@@ -18,16 +18,17 @@ from comity.node.client.delivery_schemas import (
     ExportRoute,
     SendCheckRequest,
 )
+from comity.node.client.recipient_client import fetch_job_recipients
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import escape_asset_name, has_member_prefix
-from comity.steps.evidence.measurement import measure_code
+from comity.steps.evidence.measurement import CodeMeasurement, measure_code
 from comity.steps.exec.work_folder import open_private_folder
 from comity.steps.export.attempts import ExportAttempt
 from comity.steps.export.delivery import Delivery, ListChangedError
 from comity.steps.export.destinations import require_reachable
 from comity.steps.export.file_source import FileSource
 from comity.steps.export.file_urls import FileUrl
-from comity.steps.export.filter_lists import ListImport
+from comity.steps.export.filter_lists import ListImport, build_asset_lease
 from comity.steps.export.mistakes import Expectations
 from comity.steps.export.report import ExportReport
 from comity.steps.export.source import Source, SourceLocation, find_source_record
@@ -40,6 +41,7 @@ from comity.steps.lifecycle.errors import (
     translate_store_errors,
 )
 from comity.steps.lifecycle.input_evidence import InputFacts
+from comity.steps.lifecycle.leases import hold_requested_lease
 from comity.steps.node_access.launch_tickets import attach_authorization
 from comity.steps.node_access.node_location import create_node_client, find_configured_node
 from comity.steps.node_access.retrying_client import RetryingClient
@@ -76,9 +78,26 @@ class ExportOptions:
     credential: str
     ticket: Path | None
 
+    @property
+    def has_feed_settings(self) -> bool:
+        """Whether any option is set that a recipient's entry would specify."""
+        names = (self.asset, self.source, self.table, self.destination, self.source_asset, self.purpose)
+        flags = (self.is_unrecorded, self.allows_hidden_rows, self.allows_missing_columns, self.allows_empty)
+        return any(names) or any(flags) or bool(self.lists) or self.csv != CsvSettings()
+
+
+def connect_to_node(options: ExportOptions) -> RetryingClient:
+    outage_wait_s = resolve_outage_wait(max(options.wait_s, DEFAULT_OUTAGE_WAIT_S))
+    return RetryingClient(
+        create_node_client(find_configured_node(options.home)), outage_wait_s, notify=log.warning
+    )
+
 
 class Export:
     """One run of `comity export`.
+
+    Args:
+        imported_lists: The record of each list that the job has already imported, by name. This run adds its own.
 
     Attributes:
         current_list: The list that is being imported, or whose import has failed.
@@ -88,11 +107,16 @@ class Export:
     """
 
     def __init__(
-        self, options: ExportOptions, attempt: ExportAttempt, show_progress: Callable[[str], None]
+        self,
+        options: ExportOptions,
+        attempt: ExportAttempt,
+        show_progress: Callable[[str], None],
+        imported_lists: dict[str, str],
     ) -> None:
         self._options = options
         self._show_progress = show_progress
         self._attempt = attempt
+        self._imported_lists = imported_lists
         self._run_id = attempt.run
         self._asset = Asset(options.asset, external_effect=True)
         self._destination = FileUrl.parse(options.destination)
@@ -103,8 +127,9 @@ class Export:
             self._create_list_source(entry)
         self.current_list: ListImport | None = None
         self._node = find_configured_node(options.home)
-        outage_wait_s = resolve_outage_wait(max(options.wait_s, DEFAULT_OUTAGE_WAIT_S))
-        self.client = RetryingClient(create_node_client(self._node), outage_wait_s, notify=log.warning)
+        self.client = connect_to_node(options)
+        self._recipient = ""
+        self._purpose = options.purpose
         self.report = ExportReport(options.asset, destination=self._destination.display)
 
     def _create_source(self) -> Source:
@@ -159,22 +184,15 @@ class Export:
         imported: list[str] = []
         for entry in self._options.lists:
             self.current_list = entry
-            imported.append(self._import_list(entry))
+            if is_second_run or entry.asset not in self._imported_lists:
+                self._imported_lists.pop(entry.asset, None)
+                self._imported_lists[entry.asset] = self._import_list(entry)
+            imported.append(self._imported_lists[entry.asset])
         self.current_list = None
 
-        self._show_progress("checking the source and the destination")
-        with _report_file_errors("The destination is not usable"):
-            require_reachable(self._destination)
-        route, inputs = self._locate(self._source, self._options.source_asset)
-        self.report.source = route.source
-        self.report.source_asset = inputs[0].name if inputs else ""
-        expected = Expectations(
-            [entry.asset for entry in self._options.lists],
-            self._source.is_separator_detected,
-            self._options.allows_missing_columns,
-        )
-        with _open_staging_folder() as folder:
-            output = ExportLocation(self._asset, folder, self._destination.file_format, expected)
+        route, inputs = self._check_route()
+        with open_staging_folder() as folder, self._take_turn():
+            output = ExportLocation(self._asset, folder, self._destination.file_format, self._expectations)
             version = self._run_step(self._source, inputs, output, route, self._read_rows)
             self.report.version = version
             self._attempt.version = version.record
@@ -192,6 +210,50 @@ class Export:
             delivery = Delivery(self.client, version, self.report, check, self._attempt)
             delivery.send(file, output.digest, self._destination, self._show_progress)
 
+    @property
+    def _expectations(self) -> Expectations:
+        lists = [entry.asset for entry in self._options.lists]
+        return Expectations(lists, self._source.is_separator_detected, self._options.allows_missing_columns)
+
+    def _check_route(self) -> tuple[ExportRoute, list[Asset]]:
+        """Check the destination and the source, and return them with the source's recorded partitions."""
+        self._show_progress("checking the source and the destination")
+        self._find_recipient()
+        with report_file_errors("The destination is not usable"):
+            require_reachable(self._destination)
+        route, inputs = self._locate(self._source, self._options.source_asset)
+        self.report.source = route.source
+        self.report.source_asset = inputs[0].name if inputs else ""
+        return route, inputs
+
+    def _find_recipient(self) -> None:
+        """Adopt the purpose of the destination's recipient, because the predictions for the export depend on it."""
+        # The request for the permit reports any error, and the node decides whether the destination is allowed.
+        with suppress(NodeError):
+            for each in fetch_job_recipients(self.client).recipients:
+                if each.state != "removed" and self._destination.display.startswith(each.entry.to):
+                    self._recipient = each.entry.key
+                    self._purpose = self._options.purpose or each.entry.purpose
+        intended = self._attempt.recipient
+        if intended and self._recipient not in ("", intended):
+            text = (
+                f"The job's configuration would send the file of {intended} to {self._destination.display}, which"
+                f" belongs to {self._recipient}. Check the job's endpoint or account."
+            )
+            raise StepRefused(text, [CodedReason("destination_not_allowed", message=text)])
+
+    @contextmanager
+    def _take_turn(self) -> Generator[None]:
+        """Wait until no other run is recording this export, because both would write the same version."""
+        step = self._authorize(StepRequest("", self._run_id, self._asset.name, "", "", []))
+        request = build_asset_lease(self._asset.name, step)
+        with ExitStack() as stack:
+            try:
+                stack.enter_context(hold_requested_lease(self.client, request, log.warning))
+            except NodeError as exc:
+                raise translate_node_error(StepRefused, f"Cannot export {step.step}", exc) from exc
+            yield
+
     def describe_file(self) -> str:
         """Return the delivered file's path from the working directory, or its name if it is elsewhere."""
         path = Path(self._destination.path)
@@ -199,10 +261,10 @@ class Export:
         return str(path.relative_to(Path.cwd())) if is_below else path.name
 
     def _locate(self, source: Source, source_asset: str) -> tuple[ExportRoute, list[Asset]]:
-        with _report_file_errors(_SOURCE_UNUSABLE):
+        with report_file_errors(_SOURCE_UNUSABLE):
             identity = source.identify()
         try:
-            with _report_file_errors(_SOURCE_UNUSABLE):
+            with report_file_errors(_SOURCE_UNUSABLE):
                 inputs, is_ignored = find_source_record(
                     self.client, source, identity, source_asset, is_unrecorded=self._options.is_unrecorded
                 )
@@ -234,7 +296,7 @@ class Export:
                 output.asset = replace(output.asset, subject=ids.column_names[0])
                 return ids
 
-            with _open_staging_folder() as folder:
+            with open_staging_folder() as folder:
                 output = StagedLocation(Asset(entry.asset), folder, "parquet")
                 self.report.lists.append(self._run_step(source, inputs, output, None, read_ids))
         return self.report.lists[-1].record
@@ -245,23 +307,18 @@ class Export:
         def fail(_: Any) -> Any:
             raise error
 
-        with suppress(StepError), _open_staging_folder() as folder:
+        with suppress(StepError), open_staging_folder() as folder:
             output = StagedLocation(Asset(entry.asset), folder, "parquet")
             self._run_step(self._create_list_source(entry), [], output, None, fail)
 
     def _authorize(self, request: StepRequest) -> StepRequest:
         options = self._options
-        request = replace(request, purpose=options.purpose)
+        request = replace(request, purpose=request.purpose or options.purpose)
         return attach_authorization(request, options.credential, options.ticket, self._node)
 
-    def _run_step(
-        self,
-        source: Source,
-        inputs: Sequence[Asset],
-        output: StagedLocation,
-        route: ExportRoute | None,
-        read: Callable[[Any], Any],
-    ) -> Version:
+    def _build_request(
+        self, source: Source, inputs: Sequence[Asset], output: StagedLocation, route: ExportRoute | None
+    ) -> tuple[StepRequest, CodeMeasurement, list[SourceLocation]]:
         options = self._options
         name = output.asset.name
         if has_member_prefix(name) or any(each.name == name for each in inputs):
@@ -282,8 +339,20 @@ class Export:
         if route is not None:
             outputs = [replace(request.outputs[0], sign=_SIGN, isolates=False)]
             imported = [escape_asset_name(entry.asset) for entry in options.lists]
-            request = replace(request, outputs=outputs, imported_lists=imported)
-        request = self._authorize(request)
+            request = replace(request, outputs=outputs, imported_lists=imported, purpose=self._purpose)
+        return self._authorize(request), code, locations
+
+    def _run_step(
+        self,
+        source: Source,
+        inputs: Sequence[Asset],
+        output: StagedLocation,
+        route: ExportRoute | None,
+        read: Callable[[Any], Any],
+    ) -> Version:
+        options = self._options
+        name = output.asset.name
+        request, code, locations = self._build_request(source, inputs, output, route)
         if route is not None and not inputs:
             allowlist = self._predict_approved_columns(request)
             if allowlist is not None:
@@ -303,7 +372,7 @@ class Export:
                 step.read(inputs[0].name, pa.Table)
             if route is not None:
                 source.expected_columns = ExpectedColumns.from_names(output.allowlist)
-            with _report_file_errors(f"Cannot read the source of {name}"):
+            with report_file_errors(f"Cannot read the source of {name}"):
                 reader = source.open_reader()
                 source.require_claimed_columns(reader.schema.names)
                 rows = read(reader)
@@ -345,12 +414,12 @@ class Export:
         return pa.RecordBatchReader.from_batches(reader.schema, iter_batches())
 
 
-def _open_staging_folder() -> AbstractContextManager[Path]:
+def open_staging_folder() -> AbstractContextManager[Path]:
     return open_private_folder(Path(tempfile.gettempdir()), _FOLDER_PREFIX)
 
 
 @contextmanager
-def _report_file_errors(what: str) -> Generator[None]:
+def report_file_errors(what: str) -> Generator[None]:
     """Convert the errors of a source or destination to `StepRefused`. An invalid option remains a `ConfigError`."""
     try:
         yield

@@ -101,8 +101,12 @@ def require_reachable(destination: FileUrl) -> None:
                 return
             if destination.scheme == "sftp":
                 # A drop directory may allow nothing but uploads.
-                with contextlib.suppress(PermissionError):
+                try:
                     client.stat(posixpath.dirname(destination.driver_path))
+                except PermissionError:
+                    pass
+                except FileNotFoundError:
+                    raise FileNotFoundError("Its directory doesn't exist. Create it on the server") from None
                 return
             try:
                 _call_s3(client, destination, "list_objects_v2", Prefix=destination.path[1:], MaxKeys=1)

@@ -25,6 +25,8 @@ from comity.steps.storage.interfaces import FileError, FileMissingError
 
 _DRIVERS: Final = {"s3": "s3fs", "sftp": "paramiko", "gs": "gcsfs", "az": "adlfs"}
 _SCHEME_ALIASES: Final = {"s3a": "s3", "ssh": "sftp", "gcs": "gs", "abfs": "az"}
+_CONFIG_SECTIONS: Final = {"s3": ("s3", "s3a"), "az": ("abfs", "az", "abfss")}
+"""The sections of fsspec's configuration that a driver merges, in order, whichever scheme the URL has."""
 _URL: Final = re.compile(
     r"(?P<scheme>\w+)://(?:(?P<user>[^/:]+)(?::(?P<password>[^/]*))?@(?![^/]*/.*@))?"
     r"(?P<host>[\w.-]+|\[[0-9a-fA-F:]+\])(?::(?P<port>\d{1,5})(?!.*@))?(?P<path>/[^?#*\[]+)"
@@ -45,7 +47,7 @@ class FileUrl:
         scheme: `s3`, `sftp`, `gs`, `az`, or an empty string for a local file.
         authority: the bucket, or the user, host, and port, without a password.
         path: the absolute path of a local file, or the part of the URL that follows the authority.
-        endpoint: the host and port of the S3 server, if one is configured.
+        endpoint: the host and port of the S3 server, if one is configured, or the Azure storage account.
         options: the driver's options, which may include credentials.
     """
 
@@ -82,8 +84,11 @@ class FileUrl:
         """The address for records and messages.
 
         A bucket's name is unique only on its server, so a configured endpoint is shown as `s3://BUCKET@HOST/KEY`.
+        Likewise, a container is shown with its account, as `az://CONTAINER@ACCOUNT/KEY`.
         """
-        return f"s3://{self.authority}@{self.endpoint}{self.path}" if self.endpoint else self.address
+        return (
+            f"{self.scheme}://{self.authority}@{self.endpoint}{self.path}" if self.endpoint else self.address
+        )
 
     @property
     def file_format(self) -> Literal["csv", "parquet"]:
@@ -148,7 +153,9 @@ class FileUrl:
             raise
         except Exception as exc:  # noqa: BLE001  # the drivers' exceptions have no common base class
             problem = re.sub(r"(?<=://)[^/\s]*@|\?\S+", "", str(exc)) or type(exc).__name__
-            variables = {name: value for name, value in os.environ.items() if name.startswith("AWS_")}
+            variables = {
+                name: value for name, value in os.environ.items() if name.startswith(("AWS_", "AZURE_"))
+            }
             for secret in sorted(_iter_secrets({**variables, **self.options}), key=len, reverse=True):
                 problem = problem.replace(secret, "***")
             kind = FileMissingError if isinstance(exc, FileNotFoundError) else FileError
@@ -175,7 +182,10 @@ def _parse_url(text: str) -> FileUrl:
             " AWS_SECRET_ACCESS_KEY or FSSPEC_SFTP_PASSWORD."
         )
     try:
-        options = dict(import_module("fsspec.config").conf.get(scheme, {}))
+        configured = import_module("fsspec.config").conf
+        options: dict[str, Any] = {}
+        for section in _CONFIG_SECTIONS.get(scheme, (scheme,)):
+            options |= configured.get(section, {})
         import_module(_DRIVERS[scheme])
     except ImportError:
         raise ConfigError(
@@ -185,6 +195,8 @@ def _parse_url(text: str) -> FileUrl:
     if scheme != "sftp":
         url = FileUrl(scheme, parts["host"], parts["path"], options=options)
         with url.translate_errors("configure"):
+            if scheme == "az":
+                return replace(url, endpoint=_find_azure_account(options))
             return replace(url, endpoint=_find_s3_endpoint(options)) if scheme == "s3" else url
     user = unquote(parts["user"] or "") or str(options.get("username") or import_module("getpass").getuser())
     port = str(parts["port"] or options.get("port", 22))
@@ -205,6 +217,25 @@ def _find_s3_endpoint(options: Mapping[str, Any]) -> str:
         provider = import_module("botocore.configprovider").ConfiguredEndpointProvider
         endpoint = provider(session.full_config, session.get_scoped_config(), "s3").provide() or ""
     return re.split(r"[/?#]", str(endpoint).rpartition("://")[2].rpartition("@")[2])[0]
+
+
+def _find_azure_account(options: Mapping[str, Any]) -> str:
+    """Return the storage account that adlfs will connect to, or its host outside Azure's public cloud."""
+    connection = options.get("connection_string") or os.environ.get("AZURE_STORAGE_CONNECTION_STRING")
+    if connection:
+        pairs = (part.partition("=") for part in str(connection).split(";"))
+        settings = {name.strip().lower(): value.strip() for name, _, value in pairs}
+        account = settings.get("accountname", "")
+        address = settings.get("blobendpoint", "")
+    else:
+        account = str(options.get("account_name") or os.environ.get("AZURE_STORAGE_ACCOUNT_NAME", ""))
+        address = str(options.get("account_host", ""))
+    # An explicit address overrides the account's name. An emulator has the account in its path.
+    host, _, path = address.rpartition("://")[2].partition("?")[0].lower().partition("/")
+    host = host.rpartition("@")[2].removesuffix(":443")
+    if host.endswith(".blob.core.windows.net"):
+        return host.partition(".")[0]
+    return path.partition("/")[0] or host or account.lower()
 
 
 def _iter_secrets(options: Mapping[str, Any]) -> Iterator[str]:

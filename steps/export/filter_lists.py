@@ -45,16 +45,7 @@ class ListImport:
         Yields:
             A function that raises `StepRefused` if another run may have taken its turn in the meantime.
         """
-        outputs = [PartitionName(escape_asset_name(self.asset))]
-        request = LeaseRequest(
-            secrets.token_hex(16),
-            step.run,
-            step.step,
-            outputs,
-            credential=step.credential,
-            ticket=step.ticket,
-            is_revocable=True,
-        )
+        request = build_asset_lease(self.asset, step)
         try:
             with hold_requested_lease(client, request, log.warning) as is_lease_held:
 
@@ -94,6 +85,19 @@ class ListImport:
             request = ListRefreshRequest(escape_asset_name(self.asset), digest, len(data))
             return client.refresh_list(request).record
         return ""
+
+
+def build_asset_lease(asset: str, step: StepRequest) -> LeaseRequest:
+    """Build the request for a step's turn at writing a list or an export."""
+    return LeaseRequest(
+        secrets.token_hex(16),
+        step.run,
+        step.step,
+        [PartitionName(escape_asset_name(asset))],
+        credential=step.credential,
+        ticket=step.ticket,
+        is_revocable=True,
+    )
 
 
 def _drop_empty_rows(batch: Any, id_column: str) -> Any:

@@ -49,7 +49,7 @@ def require_lists_used(
     permitted: PermittedOutput, lists: Collection[str], relied_on: Collection[str]
 ) -> None:
     """Refuse an imported list that filters neither the export nor its source, because its people would be sent."""
-    used = sorted({_get_list_name(permitted, asset) for asset in relied_on})
+    used = sorted({get_list_name(permitted, asset) for asset in relied_on})
     for name in lists:
         if name not in used:
             advice = f"It uses {', '.join(used)}" if used else "Add `without_listed` to its entry"
@@ -59,7 +59,7 @@ def require_lists_used(
             )
 
 
-def _get_list_name(permitted: PermittedOutput, value: object) -> str:
+def get_list_name(permitted: PermittedOutput, value: object) -> str:
     return unescape_asset_names(str(value).removeprefix(f"{AssetName.from_id(permitted.asset).member}/"))
 
 

@@ -4,7 +4,33 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from comity.node.client.recipient_schemas import Attempt
 from comity.steps.python_api.step import Version
+
+
+@dataclass(slots=True)
+class ExportPreview:
+    """What a dry run expects the export to send.
+
+    Attributes:
+        unapplied_lists: The lists that filter the export, but that the dry run couldn't apply to `rows`.
+        needs: What a run must have before it gets a permit, such as an approval.
+    """
+
+    rows: int
+    columns: list[str]
+    rows_withheld: int
+    columns_withheld: list[str]
+    unapplied_lists: list[str]
+    needs: list[str]
+    last_delivery: Attempt | None = None
+    added_columns: list[str] = field(default_factory=list[str])
+    removed_columns: list[str] = field(default_factory=list[str])
+
+    def compare_with(self, delivery: Attempt) -> None:
+        self.last_delivery = delivery
+        self.added_columns = [name for name in self.columns if name not in delivery.columns]
+        self.removed_columns = [name for name in delivery.columns if name not in self.columns]
 
 
 @dataclass(slots=True)
@@ -12,8 +38,8 @@ class ExportReport:
     """What an export has done so far. `comity export --json` prints it, even after a failure.
 
     Attributes:
-        outcome: `delivered`, `not_confirmed` if the destination may or may not have the version, or else the outcome of
-            the step or check that stopped the export.
+        outcome: `delivered`, `dry_run`, `not_confirmed` if the destination may or may not have the version, or else the
+            outcome of the step or check that stopped the export.
         source_asset: The asset whose record the source must match, if there is one.
         lists: The new versions of the lists that have changed.
         version: The recorded version that the destination has, or may have.
@@ -35,6 +61,7 @@ class ExportReport:
     sha256: str = ""
     size: int = 0
     delivery: str = ""
+    preview: ExportPreview | None = None
 
     def describe_failure(self) -> str:
         """Describe the state of the destination after the export has stopped."""

@@ -115,10 +115,13 @@ class ExportLocation(StagedLocation):
         self.allowlist = lifecycle.require_permitted_output(self.name, "").columns
 
     def write(self, lifecycle: StepLifecycle, table: object) -> None:
+        super().write(lifecycle, self.check_source(lifecycle, table))
+
+    def check_source(self, lifecycle: StepLifecycle, table: object) -> object:
+        """Refuse an export without an allowlist, or with a mistake in its first rows, and return the rows to write."""
         permitted = lifecycle.require_permitted_output(self.name, "")
         if permitted.export is not None and permitted.export.kind == "listed":
-            super().write(lifecycle, self._inspect_source(lifecycle, table))
-            return
+            return self._inspect_source(lifecycle, table)
         terms = permitted.export or ExportTerms("open")
         if terms.kind == "any":
             raise self._refuse(
@@ -133,10 +136,12 @@ class ExportLocation(StagedLocation):
         """Check the first rows, which the step would otherwise load with all others, and return the rows to write."""
         first, reader = cast("tuple[Table, Any]", tee_first_batches(table))
         sample = first.slice(0, SAMPLE_ROWS)
-        for name in {entry.asset for entry in lifecycle.request.inputs}:
-            lifecycle.track_loaded_input(name, sample)
-        lifecycle.check_column_copies(self.name, sample, lambda value: value)
-        lifecycle.precompared_outputs.add(self.asset.slot.name)
+        # A copied column needs a second decision, which a dry run can't request.
+        if lifecycle.response.intent:
+            for name in {entry.asset for entry in lifecycle.request.inputs}:
+                lifecycle.track_loaded_input(name, sample)
+            lifecycle.check_column_copies(self.name, sample, lambda value: value)
+            lifecycle.precompared_outputs.add(self.asset.slot.name)
 
         permitted = lifecycle.require_permitted_output(self.name, "")
         if self._expected.is_separator_detected:

@@ -1,11 +1,12 @@
-"""Parses the options with which `comity export` reads its lists, and rewrites a CSV error's advice as options."""
+"""Parses the options with which `comity export` reads its lists, and adapts an error's advice to the run's settings."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
+from comity.node.client.recipient_schemas import RECIPIENTS_FILE
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import quote_asset_for_shell
 
@@ -15,6 +16,25 @@ if TYPE_CHECKING:
 
 _CSV_SETTING: Final = re.compile(r"`(separator|encoding|header|decimal|units)(?: = ([^`]+))?`")
 """Matches the advice in a CSV error, which names the settings as an intent file does."""
+_ENTRY_SETTINGS: Final[tuple[tuple[str, Callable[[re.Match[str]], str]], ...]] = (
+    (_CSV_SETTING.pattern, lambda match: f"`csv = {{ {match[1]} = {match[2] or '...'} }}`"),
+    (r"`?--(allow-[a-z-]+|unrecorded)`?", lambda match: f"`{match[1].replace('-', '_')} = true`"),
+    (r"`--source-asset '?([^`']+)'?`", lambda match: f'`source_asset = "{match[1]}"`'),
+    (
+        r"`--list '?([^`=']+)'?=SOURCE --id-column NAME` to the command",
+        lambda match: f'`lists = {{ "{match[1]}" = {{ file = "SOURCE", id = "NAME" }} }}`',
+    ),
+    (r"--(from|to|table|source-asset|list|id-column)(?![\w-])", lambda match: f"`{_ENTRY_KEYS[match[1]]}`"),
+)
+"""Each pattern of advice in an error, with a function that words it as a setting in `recipients.toml`."""
+_ENTRY_KEYS: Final = {
+    "from": "from",
+    "to": "to",
+    "table": "table",
+    "source-asset": "source_asset",
+    "list": "lists",
+    "id-column": "id",
+}
 _UNITS: Final = {"": None, "true": True, "false": False}
 
 
@@ -103,3 +123,14 @@ def convert_csv_advice(message: str, failed: ListImport | None, lists: Sequence[
         return f"`--list-{name} {prefix}{value}`"
 
     return _CSV_SETTING.sub(format_option, message)
+
+
+def convert_advice_to_entry(message: str, recipient: str, failed: ListImport | None) -> str:
+    """Replace the options in an error with the settings of a recipient's entry, or of its list that `failed`."""
+    converted = message
+    for pattern, format_setting in _ENTRY_SETTINGS:
+        converted = re.sub(pattern, format_setting, converted)
+    if converted == message:
+        return message
+    table = f"[[{recipient}.files]]" if failed is None else f"the list {failed.asset}"
+    return f"{converted} Edit {table} in comity/{RECIPIENTS_FILE}, and run `comity policy publish`."

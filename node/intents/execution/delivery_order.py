@@ -17,8 +17,10 @@ from comity.node.core.intent_state import decode_intent_state
 from comity.node.derived_state.applied_lists import ListTracer
 from comity.node.derived_state.assets import format_local_asset_name
 from comity.node.derived_state.deliveries import find_route
+from comity.node.derived_state.export_attempts import list_attempts
 from comity.node.derived_state.filter_lists import find_current_list_obligations, get_filter_list_ids
 from comity.node.derived_state.pending_exports import compute_row_limit
+from comity.node.derived_state.recipients import find_recipient_at
 from comity.node.derived_state.versions import Version, list_records_across_coalitions
 from comity.node.intents.execution.delivery_observations import require_route
 from comity.node.store.state_rows import DeliveryRow
@@ -36,14 +38,25 @@ def require_no_newer_delivery(core: CoalitionCore, version: Version) -> None:
 
 
 def require_not_emptying(core: CoalitionCore, version: Version) -> None:
-    """Refuse to send a version without rows if the last delivery to its destination, of any export, had rows."""
+    """Refuse to send a version without rows if the last delivery to its destination, or of its feed, had rows."""
     if version.body.content.rows:
         return
     previous = _find_previous_delivery(core, version)
-    if previous is not None and previous[1].body.content.rows:
+    if (previous is not None and previous[1].body.content.rows) or _count_last_feed_rows(core, version):
         message = "The export has no rows, so an empty file would replace the last delivery, which had rows."
         hint = "If the recipient should get an empty file, add `--allow-empty`."
         raise RequestRefusedError("export_not_sendable", message, 409, hint)
+
+
+def _count_last_feed_rows(core: CoalitionCore, version: Version) -> int:
+    """Return the rows in the export's last delivery to the same recipient, whose files may have dated names."""
+    recipient = find_recipient_at(core, require_route(core, version).destination)
+    if recipient is None:
+        return 0
+    for attempt in reversed(list_attempts(core, version.body.asset)):
+        if attempt.recipient == recipient.entry.key and attempt.status == "delivered":
+            return attempt.rows
+    return 0
 
 
 def require_approved_row_count(core: CoalitionCore, version: Version) -> None:

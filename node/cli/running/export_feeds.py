@@ -1,0 +1,178 @@
+"""Sends the published feeds of some or all recipients, for `comity export --recipient` and `--all`."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass
+from datetime import date
+
+import typer
+
+from comity.node.cli.running import export_output
+from comity.node.cli.running.export_lists import convert_advice_to_entry
+from comity.node.cli.terminal.errors import DEFERRED, NEGATIVE, describe_error
+from comity.node.cli.terminal.options import CommonOptions
+from comity.node.cli.terminal.output import print_json, print_to_stderr, show_lines
+from comity.node.cli.terminal.risks import confirm_risk
+from comity.node.client import CodedReason
+from comity.node.client.recipient_client import fetch_job_recipients
+from comity.node.client.recipient_schemas import Feed, PublishedRecipient
+from comity.protocol.errors import ComityError, ConfigError
+from comity.steps.export import feeds
+from comity.steps.export.attempts import ExportAttempt, is_waiting_for_decision
+from comity.steps.export.command import Export, ExportOptions, connect_to_node
+from comity.steps.export.dry_run import DryRun
+from comity.steps.export.report import ExportReport
+from comity.steps.lifecycle.errors import StepError, StepRefused
+
+
+@dataclass(frozen=True, slots=True)
+class FeedSelection:
+    """The options that choose what a job sends. Without `keys`, the job serves all recipients."""
+
+    keys: list[str]
+    day: str
+    is_missing_only: bool
+    is_dry_run: bool
+    is_confirmed: bool
+
+
+class FeedJob:
+    """One run of `comity export` for recipients. It continues after a failed feed."""
+
+    def __init__(self, at: CommonOptions, common: ExportOptions, selection: FeedSelection) -> None:
+        self._at = at
+        self._common = common
+        self._selection = selection
+        self._client = connect_to_node(common)
+        published = fetch_job_recipients(self._client)
+        self._recipients = feeds.select_recipients(published.recipients, selection.keys)
+        self._day = _parse_day(selection.day or published.today)
+        self._imported_lists: dict[str, str] = {}
+        self._results: list[dict[str, object]] = []
+
+    def run(self) -> None:
+        """Send each feed and print its result, and then exit with the status of the worst one."""
+        skipped = self._plan()
+        for recipient in self._recipients:
+            for feed in recipient.entry.files:
+                if reason := skipped.get(recipient.entry.key):
+                    result = {"outcome": "skipped", "reason": reason}
+                    self._show(recipient, feed, "skipped", result, f"Skipped. {reason}")
+                else:
+                    self._send(recipient, feed)
+
+        counts = Counter(str(result["status"]) for result in self._results)
+        if self._at.as_json:
+            print_json({"date": self._day.isoformat(), "feeds": self._results})
+        if counts["failed"]:
+            print_to_stderr(f"{counts['failed']} of {len(self._results)} feeds failed.")
+            raise typer.Exit(NEGATIVE)
+        if counts["waiting"]:
+            raise typer.Exit(DEFERRED)
+
+    def _plan(self) -> dict[str, str]:
+        """Return why each skipped recipient is skipped, by key, and confirm an outdated date for the others."""
+        selection = self._selection
+        day = self._day.isoformat()
+        skipped: dict[str, str] = {}
+        ahead: list[str] = []
+        for recipient in self._recipients:
+            key = recipient.entry.key
+            if reason := feeds.describe_stop(recipient):
+                if not selection.keys:
+                    skipped[key] = reason
+            elif selection.is_missing_only or selection.day:
+                dates = feeds.fetch_delivered_dates(self._client, recipient.entry)
+                latest = max(set[str]().union(*dates), default="")
+                if selection.is_missing_only and all(day in each for each in dates):
+                    skipped[key] = f"Already delivered for {day}."
+                elif selection.day and latest > day:
+                    ahead.append(f"{key} ({latest})")
+        if ahead and not (selection.is_confirmed or selection.is_dry_run):
+            risk = (
+                f"--date only names the files, so the files for {day} would contain today's data. A later date has"
+                f" already been delivered to {', '.join(ahead)}."
+            )
+            confirm_risk(self._at, risk, "Send them anyway?")
+        return skipped
+
+    def _send(self, recipient: PublishedRecipient, feed: Feed) -> None:
+        entry = recipient.entry
+        is_dry_run = self._selection.is_dry_run
+        destination = feeds.format_destination(entry, feed, self._day)
+        attempt = ExportAttempt(
+            feed.export,
+            self._common.home,
+            entry.key,
+            self._day.isoformat(),
+            is_dry_run,
+            destination=destination,
+        )
+        job: Export | None = None
+        report = ExportReport(feed.export, destination=destination)
+        try:
+            with (
+                export_output.show_export_progress(as_json=self._at.as_json) as progress,
+                attempt.report_failures(),
+            ):
+                feeds.require_not_stopped(recipient)
+                options = feeds.build_feed_options(self._common, entry, feed, self._day)
+                job = (DryRun if is_dry_run else Export)(
+                    options, attempt, progress.update, self._imported_lists
+                )
+                report = job.report
+                job.run()
+        except KeyboardInterrupt:
+            print_to_stderr(f"Interrupted. {report.describe_failure()} The remaining feeds were not tried.")
+            raise
+        except Exception as exc:  # noqa: BLE001  # one feed's fault must not stop the others
+            error = _convert_to_step_error(exc)
+            message = convert_advice_to_entry(str(error), entry.key, job.current_list if job else None)
+            result = export_output.build_failure_json(report, error, message)
+            status = "waiting" if is_waiting_for_decision(error) else "failed"
+            self._show(
+                recipient, feed, status, result, f"{status.capitalize()}. {' '.join(message.splitlines())}"
+            )
+        else:
+            lines = (
+                export_output.describe_preview(report)
+                if is_dry_run
+                else [export_output.describe_delivery(report)]
+            )
+            self._show(recipient, feed, report.outcome, asdict(report), *lines)
+
+    def _show(
+        self,
+        recipient: PublishedRecipient,
+        feed: Feed,
+        status: str,
+        result: Mapping[str, object],
+        *lines: str,
+    ) -> None:
+        key = recipient.entry.key
+        self._results.append({"recipient": key, "asset": feed.export, "status": status, **result})
+        if not self._at.as_json:
+            show_lines({}, self._at.as_json, f"{key} {feed.export}: {lines[0]}", *lines[1:])
+
+
+def _parse_day(text: str) -> date:
+    try:
+        return date.fromisoformat(text)
+    except ValueError:
+        raise ConfigError(f"--date must be a date such as 2027-01-31, but is {text!r}.") from None
+
+
+def _convert_to_step_error(error: Exception) -> StepError:
+    if isinstance(error, StepError):
+        return error
+    code = "export_failed"
+    # The message of an unexpected exception may quote the data.
+    text = f"The export stopped with an unexpected {type(error).__name__}."
+    if isinstance(error, ComityError):
+        code = describe_error(error)[0]
+        text = str(error)
+    elif isinstance(error, OSError) and error.strerror:
+        text = f"The export stopped: {error.strerror}."
+    return StepRefused(text, [CodedReason(code, message=text)])
