@@ -170,6 +170,8 @@ def normalize_spelling(text: str) -> str:
         text = unicodedata.normalize("NFKC", text).replace("i\u0307", "i").replace("\u2212", "-")
     text = _strip_text_notation(" ".join(text.lower().split()))
     if "@" in text:
+        # Phones and word processors replace an apostrophe as it is typed.
+        text = text.replace("\u2019", "'")
         is_bare = text[-1].isalnum() and not text.startswith("mailto:")
         address = None if is_bare else _DECORATED_ADDRESS.fullmatch(text)
         return address[1] if address else text
@@ -185,6 +187,8 @@ def list_contained_ids(text: str) -> list[str]:
     if text.isalnum():
         return []
     parts = (_ADDRESS_SEPARATORS if "@" in text else _ID_SEPARATORS).split(text)
+    if "@" in text:
+        parts.append(text.replace(" ", ""))
     return [part for part in parts if part != text and (part.isdigit() or "@" in part)]
 
 
@@ -201,9 +205,10 @@ def build_subject_index(subjects: SubjectSet, salt: str, key: bytes, nonce: str 
     pseudonyms = any(text.startswith("p_") and len(text) == len("p_") + HASH_BYTES for text in subjects.texts)
     # An index with more subjects is too large to be used as a filter list.
     spellings = len(subjects.texts) <= LIST_ENTRIES_MAX
-    normalized = set(map(normalize_spelling, subjects.texts if spellings else ()))
-    described = describe_id_formats(normalized)
-    normalized.difference_update(subjects.texts)
+    listed = subjects.texts if spellings else ()
+    plain = list(map(normalize_spelling, listed))
+    described = describe_id_formats(zip(listed, plain, strict=True))
+    normalized = set(plain).difference(subjects.texts)
     entries = [hash_subject(key, text) for text in subjects.texts]
     other_texts = chain(normalized, described.entries)
     entries += (hash_subject(key, text)[:LIST_HASH_BYTES] + NORMALIZED_ENTRY_SUFFIX for text in other_texts)

@@ -14,7 +14,16 @@ from typing import Any, Final, Literal, TypeAlias
 import numpy as np
 
 from comity.libraries.data_subjects import id_formats
-from comity.libraries.data_subjects.id_formats import AFFIX, CODE, EMAIL, NUMBER, UUID, WORD
+from comity.libraries.data_subjects.id_formats import (
+    AFFIX,
+    CODE,
+    EMAIL,
+    NUMBER,
+    PHONE,
+    PUNCTUATED,
+    UUID,
+    WORD,
+)
 from comity.node.client import PermittedOutput
 from comity.node.client.permit_values import FilterListValues
 from comity.protocol.decision_inputs.value_obligations import ONLY_LISTED, ColumnObligation
@@ -34,10 +43,12 @@ _SAMPLED_CODES: Final = 1_000
 _DOTTED_THOUSANDS: Final = r"^[1-9][0-9]{0,2}(\.[0-9]{3})+$"
 _KIND_NAMES: Final = {
     NUMBER: "plain numbers",
+    PHONE: "phone numbers with a country code",
     EMAIL: "email addresses",
     UUID: "UUIDs",
-    CODE: "codes that mix digits with other characters",
-    WORD: "text without a digit",
+    PUNCTUATED: "numbers with punctuation, such as dates or phone numbers",
+    CODE: "codes with letters and digits",
+    WORD: "other text, such as a name, a note, or a malformed address",
 }
 
 IsListed: TypeAlias = Callable[[list[bytes]], Any]
@@ -59,6 +70,7 @@ def choose_mismatch_response(permitted: PermittedOutput) -> MismatchResponse:
 
 
 def flag_mismatched_ids(
+    written: Any,
     ids: Any,
     listed: Any,
     is_listed: IsListed,
@@ -67,6 +79,8 @@ def flag_mismatched_ids(
     response: MismatchResponse,
 ) -> Any:
     """Return a NumPy mask of the strings in `ids` that aren't `listed`, but are on the list in another format.
+
+    `written` has the IDs as they were before their spelling was normalized.
 
     Raises:
         `UnwritableError`: if there is such an ID, or the list has a kind of ID that the column lacks, unless `response`
@@ -80,17 +94,20 @@ def flag_mismatched_ids(
     if obligation.code == ONLY_LISTED or not value_list.hashes:
         return mismatched
 
-    kinds = _flag_kinds(ids)
+    kinds = _flag_kinds(written, ids)
     mismatched |= ~listed & _flag_listed_with_other_punctuation(ids, kinds, value_list, is_listed)
     mismatched |= ~listed & _flag_listed_with_other_affix(ids, kinds, value_list, is_listed)
     if not should_fail:
         return mismatched
-    if mismatched.any() or _has_dotted_thousands(ids, kinds, value_list):
+    is_misformatted = _has_dotted_thousands(ids, kinds, value_list) or _lacks_punctuation_of_list(
+        ids, kinds, value_list
+    )
+    if mismatched.any() or is_misformatted:
         raise build_invalid_column_error(
             obligation,
-            f"its IDs and those in the list {obligation.value} differ in punctuation, a prefix, or a suffix, as in"
-            " `1.001`, `C1001`, and `1001`, so listed people would not be removed. Use the same format in the list"
-            " and in the table.",
+            f"its IDs and those in the list {obligation.value} differ in punctuation, leading zeros, a prefix, or a"
+            " suffix, as in `1.001`, `C01001`, and `C-1001`, so listed people would not be removed. Use the same format"
+            " in the list and in the table.",
         )
     _require_kinds_of_list(ids, kinds, value_list, obligation)
     return mismatched
@@ -129,7 +146,7 @@ def _look_up(texts: Any, is_listed: IsListed, id_format: str = "") -> Any:
     return is_listed(texts.cast("large_binary").to_numpy(zero_copy_only=False).tolist())
 
 
-def _flag_kinds(ids: Any) -> dict[str, Any]:
+def _flag_kinds(written: Any, ids: Any) -> dict[str, Any]:
     """Return a NumPy mask of the IDs of each kind. An empty string has no kind."""
     kinds = {kind: np.zeros(len(ids), bool) for kind in id_formats.KIND_PATTERNS}
     # Most columns have only digits, which need no regular expression.
@@ -139,6 +156,9 @@ def _flag_kinds(ids: Any) -> dict[str, Any]:
         matches = _to_mask(pc.match_substring_regex(ids.take(remaining), pattern))
         kinds[kind][remaining[matches]] = True
         remaining = remaining[~matches]
+    if pc.any(pc.starts_with(written, "+")).as_py():
+        kinds[PHONE] = _to_mask(pc.match_substring_regex(written, id_formats.KIND_PATTERNS[PHONE]))
+        kinds[NUMBER] &= ~kinds[PHONE]
     return kinds
 
 
@@ -154,22 +174,28 @@ def _may_have_numbers(value_list: FilterListValues) -> bool:
 def _flag_listed_with_other_punctuation(
     ids: Any, kinds: dict[str, Any], value_list: FilterListValues, is_listed: IsListed
 ) -> Any:
-    """Return a NumPy mask of the IDs, such as `C-1007`, that are listed with other punctuation, as in `C1007`."""
+    """Return a NumPy mask of the IDs, such as `C-1007`, that are listed with other punctuation or leading zeros."""
     found = np.zeros(len(ids), bool)
     # An index that names no formats can still be searched for IDs without punctuation.
     formats = [id_format for id_format in value_list.formats or [""] if id_format != AFFIX]
-    candidates = kinds[CODE]
+    candidates = kinds[CODE] | kinds[PUNCTUATED]
     if any(formats):
         # A minus sign isn't punctuation. Warehouses often use the ID -1 for an unknown person.
         candidates = candidates | _to_mask(pc.ascii_is_decimal(ids))
     positions = np.flatnonzero(candidates)
     texts = ids.take(positions)
-    punctuation = pc.replace_substring_regex(texts, f"{id_formats.NOT_PUNCTUATION}+", "")
+    bare = pc.replace_substring_regex(texts, id_formats.PUNCTUATION, "")
+    unpadded = pc.replace_substring_regex(bare, id_formats.PADDING, r"\1\2")
+    widths = pc.if_else(pc.equal(unpadded, bare), "", pc.utf8_length(texts).cast("string"))
+    own_formats = pc.binary_join_element_wise(_extract_punctuation(texts).cast("string"), widths, "")
     for id_format in formats:
-        differs = pc.not_equal(punctuation, id_format)
-        remainders = pc.replace_substring_regex(texts.filter(differs), id_formats.PUNCTUATION, "")
-        found[positions[_to_mask(differs)]] |= _look_up(remainders, is_listed, id_format)
+        differs = pc.not_equal(own_formats, id_format)
+        found[positions[_to_mask(differs)]] |= _look_up(unpadded.filter(differs), is_listed, id_format)
     return found
+
+
+def _extract_punctuation(texts: Any) -> Any:
+    return pc.replace_substring_regex(texts, id_formats.NOT_PUNCTUATION, "")
 
 
 def _flag_listed_with_other_affix(
@@ -186,7 +212,11 @@ def _flag_listed_with_other_affix(
         numbers = pc.ascii_ltrim(ids.filter(kinds[NUMBER]), "0")
         found[kinds[NUMBER]] = _look_up(numbers, is_listed, AFFIX)
     if share_of_numbers <= _STRAY_SHARE_MAX and _may_have_numbers(value_list):
-        has_affix = kinds[CODE] & _to_mask(pc.match_substring_regex(ids, id_formats.AFFIXED_NUMBER))
+        has_affix = (
+            _to_mask(pc.match_substring_regex(ids, id_formats.AFFIXED_NUMBER))
+            & ~kinds[NUMBER]
+            & ~kinds[EMAIL]
+        )
         numbers = pc.replace_substring_regex(ids.filter(has_affix), "[^0-9]+", "")
         found[has_affix] = _look_up(numbers, is_listed) | _look_up(pc.ascii_ltrim(numbers, "0"), is_listed)
     return found
@@ -196,7 +226,23 @@ def _has_dotted_thousands(ids: Any, kinds: dict[str, Any], value_list: FilterLis
     """Check for IDs such as `1.001`. No lookup is enough, because `1.000` has already been read as the number 1."""
     if not _may_have_numbers(value_list) or "." in value_list.formats:
         return False
-    return bool(pc.any(pc.match_substring_regex(ids.filter(kinds[CODE]), _DOTTED_THOUSANDS)).as_py())
+    return bool(pc.any(pc.match_substring_regex(ids.filter(kinds[PUNCTUATED]), _DOTTED_THOUSANDS)).as_py())
+
+
+def _lacks_punctuation_of_list(ids: Any, kinds: dict[str, Any], value_list: FilterListValues) -> bool:
+    """Check whether the column's IDs have one punctuation, as in `415-555-0105`, and a listed ID has another.
+
+    No lookup is enough, because such an ID may differ in its digits too, as `1 (415) 555-0105` does.
+    """
+    if value_list.has_pseudonyms or value_list.filters_several_columns:
+        return False
+    kind = max((PUNCTUATED, CODE), key=lambda kind: kinds[kind].sum())
+    texts = ids.filter(kinds[kind])
+    if _measure_share(kinds, kind) < 1 or (kind == CODE and not _have_one_outline(texts)):
+        return False
+    own = set(pc.unique(_extract_punctuation(texts)).to_pylist())
+    listed = {id_format.rstrip("0123456789") for id_format in value_list.formats if id_format != AFFIX}
+    return len(own) == 1 and not listed <= own
 
 
 def _require_kinds_of_list(
@@ -212,6 +258,9 @@ def _require_kinds_of_list(
     if kind == NUMBER and NUMBER in value_list.kinds:
         # The list's few codes have been compared by their digits.
         possible.add(CODE)
+    elif kind == PUNCTUATED:
+        # The list's plain numbers have been compared without the punctuation.
+        possible.add(NUMBER)
     elif kind in (CODE, WORD):
         possible.add(CODE)
         is_uniform = _have_one_outline(ids.filter(kinds[CODE]))
@@ -227,9 +276,8 @@ def _require_kinds_of_list(
     if foreign:
         raise build_invalid_column_error(
             obligation,
-            f"its IDs are {_KIND_NAMES[kind]}, but the list {obligation.value} has {_KIND_NAMES[foreign[0]]}, so"
-            " those people would not be removed. Replace these entries of the list with the IDs that the column"
-            " has.",
+            f"its IDs are {_KIND_NAMES[kind]}. The list {obligation.value} has {_KIND_NAMES[foreign[0]]}, which"
+            " would match nobody. Replace those entries with the people's IDs, or remove those that are about nobody.",
         )
 
 
@@ -258,5 +306,5 @@ def _build_zeros_error(obligation: ColumnObligation, count: int | None) -> Unwri
         obligation,
         f"the list {obligation.value} has at least {count:,} of the column's IDs only with a different number of"
         f" leading zeros, so those people {effect}. {advice} If such IDs belong to different people,"
-        f" {alternative}add a letter to the IDs in both places.",
+        f" {alternative}give them different letters in both places.",
     )

@@ -602,32 +602,30 @@ def build_row_filter(
         if any(texts):
             _require_not_chosen_by_agent(obligation, values)
         listed = is_listed(texts)
+        written = pa.array(texts, pa.large_string()).fill_null("")
+        ids = written
         if not keeps_listed and not pa.types.is_integer(distinct.type):
             plain = [text and normalize_spelling(text.decode()).encode() for text in texts]
             if plain != texts:
                 listed |= is_listed(plain)
-            texts = plain
-            listed |= _flag_cells_with_listed_ids(texts, is_listed)
-        ids = pa.array(texts, pa.large_string()).fill_null("")
-        mismatched = flag_mismatched_ids(ids, listed, is_listed, value_list, obligation, on_mismatch)
+                ids = pa.array(plain, pa.large_string()).fill_null("")
+            listed |= _flag_cells_with_listed_ids(ids, is_listed)
+        mismatched = flag_mismatched_ids(written, ids, listed, is_listed, value_list, obligation, on_mismatch)
         is_allowed = listed if keeps_listed else ~(listed | mismatched)
         return pc.or_(already_met, pc.and_(pc.not_equal(ids, ""), pa.array(is_allowed)))
 
     return compute_keep_mask
 
 
-def _flag_cells_with_listed_ids(
-    texts: Sequence[bytes | None], is_listed: Callable[[list[bytes]], Any]
-) -> Any:
+def _flag_cells_with_listed_ids(cells: Any, is_listed: Callable[[list[bytes]], Any]) -> Any:
     """Return a NumPy mask of the cells that have a listed ID next to a note or another ID."""
-    cells = pa.array(texts, pa.large_string()).fill_null("")
     positions: list[int] = []
     parts: list[bytes] = []
     for position in pc.indices_nonzero(pc.match_substring_regex(cells, "[ ;,|/(<*]")).to_pylist():
         for part in list_contained_ids(cells[position].as_py()):
             positions.append(position)
             parts.append(part.encode())
-    found = np.zeros(len(texts), bool)
+    found = np.zeros(len(cells), bool)
     if parts:
         found[np.array(positions)[is_listed(parts)]] = True
     return found

@@ -50,7 +50,7 @@ SPELLINGS = [
     ["J\u00f6rg Strau\u00df", "JO\u0308RG  STRAUSS"],
     ["\u0130lkay", "ilkay", "ILKAY", "\u0131lkay"],
 ]
-OTHERS = ["04713", "47120", "-4712", "4712.5", "47,12", "4713", "jorg strauss", "12e3", "NA"]
+OTHERS = ["04713", "47120", "-4712", "4712.5", "4713", "jorg strauss", "12e3", "NA"]
 
 
 def index_filter_list(

@@ -91,7 +91,7 @@ def test_id_listed_with_other_leading_zeros_is_refused(code, listed, ids):
     [
         (["0020", "7"], ["0021", "21", "200", "0", "00", "0020a", "-20", "70"]),
         (["020", "20"], ["030", "30"]),
-        (["c020"], ["c20", "20"]),
+        (["a020"], ["b20", "20"]),
         ([], ["020", "20"]),
     ],
 )
@@ -210,6 +210,11 @@ UUIDS = [f"00000000-0000-4000-8000-00000000{number}" for number in NUMBERS]
     ("listed", "ids", "kept"),
     [
         (["1001"], ["999", "1.001"], ["999"]),
+        (["M\u201300105"], ["M-00105", "M-00106"], ["M-00106"]),
+        (["M-105"], ["M-00105", "M-00106"], ["M-00106"]),
+        (["M-00105"], ["M-105", "M-106"], ["M-106"]),
+        (["\u201c1105\u201d"], [1105, 1106], [1106]),
+        (["1105"], ["\u201c1105\u201d", "1106"], ["1106"]),
         (["C1007"], ["C-1007", "C-1008"], ["C-1008"]),
         (["C-1007"], ["c1007", "c1008"], ["c1008"]),
         (["C 1007", "C-1009"], ["C-1007", "C-1008"], ["C-1008"]),
@@ -234,6 +239,14 @@ def test_id_listed_with_other_punctuation_or_an_affix_is_never_kept(listed, ids,
     [
         (["1000"], ["999", "1.000", "1.001"]),
         (["1004"], ADDRESSES),
+        (["+14155550101", "(415) 555-0105"], ["+14155550105", "+14155550106"]),
+        (["+14155550101", "4155550105"], ["+14155550105", "+14155550106"]),
+        (["1004", "2026-02-01"], NUMBERS),
+        (["1004", "1011-1013"], NUMBERS),
+        (["C-1004", "C-1011-1013"], CODES),
+        ([ADDRESSES[0], "j\u00c3\u00b6rg@example.org"], ADDRESSES),
+        ([ADDRESSES[0], "SMTP:person1001@example.org"], ADDRESSES),
+        ([ADDRESSES[0], "person1001 @example.org"], ADDRESSES),
         ([ADDRESSES[0], "1004"], ADDRESSES),
         ([ADDRESSES[0], "ann at example.org"], ADDRESSES),
         (["1004", ADDRESSES[0]], NUMBERS),
@@ -257,6 +270,9 @@ def test_list_with_ids_that_the_column_cannot_have_is_refused(listed, ids):
     ("listed", "others"),
     [
         (["1-23"], ["12-3", "1-24"]),
+        (["01-234", "12-345"], ["12-034", "10-234"]),
+        (["M-09999"], [f"M-{number}" for number in range(10_000, 10_020)]),
+        (["j\u00f6rg+news@example.org"], ADDRESSES),
         (["EU-100"], ["US-100", "EU-101"]),
         (["alice", "bob7"], ["carol1", "dave22"]),
         (["7", "G-2001"], NUMBERS),
@@ -267,6 +283,14 @@ def test_list_with_ids_that_the_column_cannot_have_is_refused(listed, ids):
 def test_list_and_column_that_agree_on_mixed_formats_are_filtered(listed, others):
     assert list_kept_ids([*listed, *others], build_permit(listed)) == others
     assert list_kept_ids(others, build_permit(listed)) == others
+
+
+@pytest.mark.parametrize(
+    ("listed", "written"),
+    [("o\u2019brien@example.org", "o'brien@example.org"), ("ann@example.org", "ann@ example.org")],
+)
+def test_retyped_address_is_removed(listed, written):
+    assert list_kept_ids([written, *ADDRESSES], build_permit([listed])) == ADDRESSES
 
 
 def test_list_for_several_columns_may_have_a_kind_of_id_for_each():
