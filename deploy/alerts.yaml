@@ -96,6 +96,16 @@ groups:
           summary: "The stored data of some assets on {{ $labels.instance }} failed its latest inspection ({{ $labels.status }}: {{ $value }})."
           runbook: docs/troubleshooting.md#inspection-failed
 
+      # The delay gives a job time to retry, and a running upload time to finish.
+      - alert: ComityFeedNotDelivered
+        expr: comity_feeds{state=~"failed|unconfirmed|overdue"} > 0
+        for: 30m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "Some feeds on {{ $labels.instance }} have not been delivered ({{ $labels.state }}: {{ $value }})."
+          runbook: docs/troubleshooting.md#feed-is-not-delivered
+
       # The metric is 0 if the node has no certificate.
       - alert: ComityCertificateEnds
         expr: (comity_certificate_expires_timestamp_seconds - time() < 14 * 86400) and (comity_certificate_expires_timestamp_seconds > 0)

@@ -18,6 +18,7 @@ WarningCode: TypeAlias = Literal[
     "not_inspected",
     "incomplete_list",
     "older_delivery",
+    "feed_problem",
 ]
 
 
@@ -70,8 +71,9 @@ class StoredDataWarning(TypedDict):
     code: WarningCode
     """`gap` for a blocking gap, `inspection_failed`, `stricter_rules` if the current policy would restrict the version
     more than its permit did, `no_record` for an export without a record, `not_inspected` for an adopted export
-    whose data has not been inspected, `incomplete_list` if it was written while an opt-out list had lost entries, or
-    `older_delivery` if a late upload of an older version may have replaced it at its destination.
+    whose data has not been inspected, `incomplete_list` if it was written while an opt-out list had lost entries,
+    `older_delivery` if a late upload of an older version may have replaced it at its destination, or `feed_problem` if
+    the last attempt to send it failed or is unconfirmed, or a delivery is overdue.
     """
     asset: str
     """The fully qualified asset ID."""

@@ -55,6 +55,8 @@ CHECKS: Final = (
     "exports",
     "shares",
     "lists",
+    "feeds",
+    "uploads",
     "inspection",
     "stored_data",
 )

@@ -544,6 +544,19 @@ def check_opt_out_lists(context: DoctorContext) -> Iterator[DoctorFinding]:
         yield build_ok_finding("lists", "No change to an opt-out list is waiting for confirmation.")
 
 
+def check_feeds(context: DoctorContext) -> Iterator[DoctorFinding]:
+    """Report that no export has failed or is unconfirmed. The node's health status reports those that are."""
+    results = {
+        "feeds": "No feed has failed or is overdue.",
+        "uploads": "No upload is waiting for its job's report.",
+    }
+    for check, result in results.items():
+        if not context.is_responding:
+            yield build_skipped_finding(check, _NODE_REQUIRED_MESSAGE)
+        elif all(problem["check"] != check for problem in context.responses["status"].get("problems", ())):
+            yield build_ok_finding(check, result)
+
+
 def _format_asset_names(ids: Iterable[str]) -> str:
     return format_truncated_list([AssetName.from_id(asset).unescaped_path for asset in ids])
 
@@ -560,4 +573,5 @@ CHECKS: Final = (
     check_exports,
     check_shares,
     check_opt_out_lists,
+    check_feeds,
 )

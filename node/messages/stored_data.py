@@ -18,6 +18,7 @@ _CAVEATS: Final = {
     "inspection_failed": "Warning: the latest inspection of the stored data failed.",
     "incomplete_list": "Warning: the stored data may contain people who opted out.",
     "older_delivery": "Warning: an older version may have replaced it at the destination.",
+    "feed_problem": "Warning: its latest delivery failed, is unconfirmed, or is overdue.",
     "gap": "Warning: the stored data may have been overwritten since then.",
     "stricter_rules": "Warning: the stored data may not comply with the current policy.",
     "not_inspected": "Warning: the stored rows have not been inspected.",

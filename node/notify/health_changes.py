@@ -12,6 +12,9 @@ PERSISTENT_AFTER_S: Final = 120.0
 """A connection or voting problem is reported only after this many seconds, because a restart briefly causes such
 problems.
 """
+UPLOAD_S: Final = 1_800.0
+"""An upload whose job has reported nothing is reported after this many seconds, because it may still be running."""
+_DELAYS_S: Final = dict.fromkeys((*EXPIRY_CHECKS, "feeds"), 0.0) | {"uploads": UPLOAD_S}
 POLL_INTERVAL_S: Final = 5.0
 """Minimum time between health polls. Without it, health would be polled whenever a step wakes the webhook."""
 
@@ -38,7 +41,7 @@ class HealthChangeDetector:
         persistent = [
             problem
             for problem, key in zip(problems, keys, strict=True)
-            if problem["check"] in EXPIRY_CHECKS or now >= self._since[key] + PERSISTENT_AFTER_S
+            if now >= self._since[key] + _DELAYS_S.get(problem["check"], PERSISTENT_AFTER_S)
         ]
         if persistent == self._reported:
             return None

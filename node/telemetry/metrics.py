@@ -100,6 +100,7 @@ class Metrics:
         self.parked = self._register_counter("comity_records_parked_total")
         self.versions_invalidated = self._register_labeled_gauge("comity_versions_wrong")
         self.inspected_assets = self._register_labeled_gauge("comity_inspected_assets")
+        self.feeds = self._register_labeled_gauge("comity_feeds")
         self.last_inspection = self._register_gauge("comity_last_inspection_timestamp_seconds")
         self.pages = self._register_labeled_counter("comity_feed_pages_total")
         self.epoch = self._register_gauge("comity_epoch_number")

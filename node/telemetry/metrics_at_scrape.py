@@ -8,17 +8,19 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Final, get_args
 
 import trio
 from prometheus_client import generate_latest
 
 from comity.attestation.state_machines.tracked_intent import UNDECIDED_STATUSES, TrackedIntent
+from comity.node.client.recipient_schemas import FeedState
 from comity.node.client.responses import LogStatus
 from comity.node.coalition.expiring_items import find_earliest_credential_expiries
 from comity.node.core.coalitions import get_certificate_expiry
 from comity.node.core.peers import PeerConnection
 from comity.node.core.service import CoalitionService
+from comity.node.derived_state.export_attempts import list_feed_statuses
 from comity.node.derived_state.held_run_lookup import list_held_runs
 from comity.node.derived_state.inspections import InspectionSummary, merge_summaries, summarize_inspections
 from comity.node.telemetry.log_lines import count_dropped_lines
@@ -69,6 +71,7 @@ class _CoalitionSnapshot:
     logs: dict[str, LogStatus]
     problems: Counter[str]
     inspections: InspectionSummary
+    feeds: Counter[str]
 
 
 class MetricsExporter:
@@ -172,6 +175,8 @@ class MetricsExporter:
         )
         inspections = merge_summaries([snapshot.inspections for snapshot in snapshots])
         metrics.inspected_assets.set(inspections.count_by_status())
+        # Feeds belong to the whole node, so every snapshot has the same ones.
+        metrics.feeds.set({state: snapshots[0].feeds[state] for state in get_args(FeedState)})
         metrics.last_inspection.set(inspections.newest_at)
         metrics.epoch.set(sum(snapshot.epoch for snapshot in snapshots))
         logs = [entry for snapshot in snapshots for entry in snapshot.logs.items()]
@@ -264,6 +269,7 @@ def _snapshot_coalition(
             for problem in list_health_problems(core, service.get_connected_members(), connections)
         ),
         inspections=summarize_inspections(core),
+        feeds=Counter[str](feed.state for feed in list_feed_statuses(core)),
         logs={core.name if is_unique else core.coalition.hex()[:8]: log}
         if (log := build_log_status(core))
         else {},

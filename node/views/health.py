@@ -38,6 +38,7 @@ from comity.node.derived_state.list_settings import list_limited_names
 from comity.node.messages.escaping import quote_for_shell
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.views import node_state
+from comity.node.views.feed_problems import iter_feed_problems
 from comity.node.views.stored_data import iter_inspection_problems
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import VOTE_REQUEST_PAST_S
@@ -61,6 +62,8 @@ CHECKS: Final = (
     "restore",
     "disk",
     "lists",
+    "feeds",
+    "uploads",
     "inspection",
 )
 _STATUS_COMMAND: Final = "comity node status"
@@ -82,6 +85,7 @@ def build_status_with_health(
             *_iter_status_problems(status),
             *_iter_host_problems(core),
             *_list_opt_out_list_problems(core),
+            *iter_feed_problems(core),
             *iter_inspection_problems(core),
         ]
         if is_present

@@ -78,6 +78,7 @@ from comity.node.views import intents_and_decisions
 from comity.node.views.column_origins import find_column_origins, list_column_copies
 from comity.node.views.evaluation_traces import rebuild_evaluation_context
 from comity.node.views.export_facts import build_export_facts
+from comity.node.views.feed_problems import list_feed_warnings
 from comity.node.views.invalidated_versions import describe_invalidated_version
 from comity.node.views.lineage import list_audit_mode_sources, list_permit_vouchers
 from comity.node.views.paging import list_recent_records
@@ -283,6 +284,7 @@ def _add_stored_data(core: CoalitionCore, subject: WhySubject, response: WhyResp
         for warning in list_partition_warnings(core, subject.name, partition, realm)
         if not (is_outdated and warning["code"] == "stricter_rules")
     ]
+    response["warnings"] += list_feed_warnings(core, subject.name)
     return response
 
 

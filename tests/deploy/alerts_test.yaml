@@ -210,6 +210,23 @@ tests:
               runbook: docs/troubleshooting.md#inspection-failed
       - {alertname: ComityInspectionFailed, eval_time: 20m, exp_alerts: []}
 
+  - name: a failed feed, and an upload that finishes in time
+    interval: 1m
+    input_series:
+      - {series: 'comity_feeds{job="comity",instance="n",state="failed"}', values: "0x3 1x40 0x10"}
+      - {series: 'comity_feeds{job="comity",instance="n",state="unconfirmed"}', values: "0x20 1x20 0x13"}
+      - {series: 'comity_feeds{job="comity",instance="n",state="stopped"}', values: "2x55"}
+    alert_rule_test:
+      - {alertname: ComityFeedNotDelivered, eval_time: 20m, exp_alerts: []}
+      - alertname: ComityFeedNotDelivered
+        eval_time: 40m
+        exp_alerts:
+          - exp_labels: {severity: ticket, job: comity, instance: n, state: failed}
+            exp_annotations:
+              summary: "Some feeds on n have not been delivered (failed: 1)."
+              runbook: docs/troubleshooting.md#feed-is-not-delivered
+      - {alertname: ComityFeedNotDelivered, eval_time: 50m, exp_alerts: []}
+
   - name: a certificate and a credential that end
     interval: 1m
     input_series:

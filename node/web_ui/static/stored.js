@@ -8,6 +8,7 @@ const TITLES = {
   inspection_failed: "inspection failed",
   incomplete_list: "incomplete opt-out list",
   older_delivery: "may be replaced by an older file",
+  feed_problem: "not delivered",
   gap: "may be overwritten",
   stricter_rules: "outdated",
   no_record: "no record",

@@ -130,6 +130,10 @@ BRIDGE = [
     ("POST", "/v1/list-refreshes"),
     ("POST", "/v1/send-checks"),
     ("POST", "/v1/deliveries"),
+    ("POST", "/v1/export-predictions"),
+    ("GET", "/v1/feeds"),
+    ("GET", "/v1/attempts?asset=patients"),
+    ("POST", "/v1/attempt-failures"),
     ("POST", "/v1/leases"),
     ("POST", "/v1/leases/ended"),
     ("POST", "/v1/adoption-plans"),
@@ -193,6 +197,7 @@ READER = [
         "/v1/agents/x",
         "/v1/indexed-versions",
         "/v1/list-losses",
+        "/v1/recipients",
     )
 ]
 READER += [
@@ -214,6 +219,7 @@ OPERATOR = [
         "shares",
         "shared-partitions",
         "list-confirmations",
+        "recipients",
         "looks",
         "verifications",
         "verifications/withdrawals",

@@ -16,7 +16,7 @@ from comity.node.client import NodeError
 from comity.node.clock import DAY_S
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.worker_tokens import authenticate_worker_token, issue_worker_token
-from comity.node.notify.health_changes import PERSISTENT_AFTER_S, HealthChangeDetector
+from comity.node.notify.health_changes import PERSISTENT_AFTER_S, UPLOAD_S, HealthChangeDetector
 from comity.node.signing.context import now
 from command_line import run_comity
 from http_receiver import run_receiver
@@ -381,6 +381,13 @@ def test_webhook_and_metrics_report_same_problem_as_status(harness, north):
     assert (
         trio.run(scrape_metrics, NodeDirectory(north.home))["comity_problems", (("check", "workers"),)] == 1
     )
+
+
+def test_webhook_reports_a_failed_feed_immediately_and_a_silent_upload_only_if_lasting():
+    failed, silent = ({"check": check, "about": ""} for check in ("feeds", "uploads"))
+    changes = HealthChangeDetector()
+    reported = [changes.detect_change([failed, silent], now) for now in (0, PERSISTENT_AFTER_S, UPLOAD_S)]
+    assert reported == [[failed], None, [failed, silent]]
 
 
 def test_webhook_reports_expiry_immediately_and_outages_only_if_lasting():

@@ -7,18 +7,15 @@ from pathlib import Path
 
 import pandas as pd
 import pytest
-import trio
 
 from comity import Asset, StepError
-from comity.node.client import NodeClient, NodeError
-from comity.node.client.recipient_client import fetch_attempts, fetch_job_recipients, publish_recipients
-from comity.node.client.recipient_schemas import Feed, Recipient, RecipientsRequest
+from comity.node.client import NodeError
+from comity.node.client.recipient_client import fetch_attempts
 from export_destinations import open_destination
 from export_shop import read_sent_rows
 from recipient_shop import PLAIN, PSEUDONYMIZED, build_entry, publish, read_recipients, start_project
 from shifted_clock import ShiftedClock
 from study_coalitions import back_up_node, restore_node
-from worker_host import run_worker_host
 
 pytestmark = pytest.mark.slow
 RX = build_entry("rxco", "rx")
@@ -193,7 +190,15 @@ def test_feed_is_overdue_after_its_period_and_failed_until_the_next_delivery(sho
         clock.day = day
         if source:
             shop.export(asset="exports/rx", source=source, to="out/rxco/a.csv", status=None)
-        states += (feed.state for feed in read_recipients(shop).feeds)
+        (feed,) = read_recipients(shop).feeds
+        states.append(feed.state)
+
+        # Every view agrees.
+        is_troubled = feed.state in ("overdue", "failed")
+        findings = shop.node.comity("node", "doctor", status=None)["findings"]
+        warnings = shop.node.comity("why", "exports/rx", status=None)["warnings"]
+        assert any(each["check"] == "feeds" and each["verdict"] != "ok" for each in findings) == is_troubled
+        assert any(warning["code"] == "feed_problem" for warning in warnings) == is_troubled
     assert states == ["never_sent", "ok", "overdue", "failed", "ok"]
 
 
@@ -213,27 +218,3 @@ def test_export_without_a_recipient_changes_its_server_only_with_the_printed_ent
             shop, entry.replace("PURPOSE", "pharmacy").replace("SOURCE", "customers.csv"), "--accept-loss"
         )
         assert not send(shop, "rx", second.url)
-
-
-async def test_worker_reads_only_the_feeds_in_its_scope_and_cannot_publish(temp_dir):
-    files = [Feed(f"plain/{name}", "in.csv", f"{name}.csv") for name in "ab"]
-    request = RecipientsRequest(
-        [
-            Recipient("both", "Both", "study", "/both/", files),
-            Recipient("one", "One", "study", "/one/", files[:1]),
-        ]
-    )
-
-    def check(operator, worker):
-        publish_recipients(operator, request)
-        (visible,) = fetch_job_recipients(worker).recipients
-        assert (visible.entry.key, visible.entry.files) == ("both", files[1:])
-        with pytest.raises(NodeError):
-            publish_recipients(worker, RecipientsRequest([]))
-        with pytest.raises(NodeError) as caught:
-            fetch_attempts(worker, "plain/a")
-        assert caught.value.code == "outside_of_token"
-
-    async with run_worker_host(temp_dir) as served:
-        worker = NodeClient.from_worker_access(await served.issue("exporter", "plain/b"))
-        await trio.to_thread.run_sync(check, NodeClient.from_directory(served.node.home.path, "operator"), worker)

@@ -1,0 +1,37 @@
+"""Tests what a worker may learn and change about the recipients."""
+
+import pytest
+import trio
+
+from comity.node.client import NodeClient, NodeError
+from comity.node.client.recipient_client import fetch_attempts, fetch_job_recipients, publish_recipients
+from comity.node.client.recipient_schemas import Feed, Recipient, RecipientsRequest
+from worker_host import run_worker_host
+
+pytestmark = pytest.mark.slow
+
+
+async def test_worker_reads_only_the_feeds_in_its_scope_and_cannot_publish(temp_dir):
+    files = [Feed(f"plain/{name}", "in.csv", f"{name}.csv") for name in "ab"]
+    request = RecipientsRequest(
+        [
+            Recipient("both", "Both", "study", "/both/", files),
+            Recipient("one", "One", "study", "/one/", files[:1]),
+        ]
+    )
+
+    def check(operator, worker):
+        publish_recipients(operator, request)
+        (visible,) = fetch_job_recipients(worker).recipients
+        assert (visible.entry.key, visible.entry.files) == ("both", files[1:])
+        with pytest.raises(NodeError):
+            publish_recipients(worker, RecipientsRequest([]))
+        with pytest.raises(NodeError) as caught:
+            fetch_attempts(worker, "plain/a")
+        assert caught.value.code == "outside_of_token"
+
+    async with run_worker_host(temp_dir) as served:
+        worker = NodeClient.from_worker_access(await served.issue("exporter", "plain/b"))
+        await trio.to_thread.run_sync(
+            check, NodeClient.from_directory(served.node.home.path, "operator"), worker
+        )
