@@ -180,7 +180,7 @@ def test_no_warning_for_incoming_members_or_future_assets(
     )
     warnings = run_comity(*arguments, temp_dir / "next.toml").json["warnings"]
     # The accepted losses are listed as plain text.
-    (warning,) = (warning for warning in warnings if isinstance(warning, dict))
+    (warning,) = (warning for warning in warnings if warning["code"] != "protection_lost")
     assert f"{UNI}/** does not match the assets of any member" in warning["message"]
     later_warnings = run_comity(*arguments, temp_dir / "next.toml", "--card", node_dirs[UNI].card).json[
         "warnings"
