@@ -17,6 +17,9 @@ from comity.libraries.sql_tracing.dbt_manifest import find_dbt_ancestors
 from comity.steps.dbt.hook_sql import HookTarget, find_hook_targets, guess_effect, list_words
 
 _JINJA: Final = re.compile(r"\{\{.*?\}\}|\{%.*?%\}", re.DOTALL)
+_STATEMENT_END: Final = re.compile(r"\{%-?\s*end(?:set|call)\s*-?%\}")
+_VARIABLE: Final = re.compile(r"\{\{-?\s*(?:env_)?var\(.*\}\}", re.DOTALL)
+"""Matches a hook whose whole statement is the value of a variable."""
 _COMPUTED: Final = f"{PLACEHOLDER_PREFIX}computed"
 
 
@@ -128,5 +131,8 @@ def _iter_targets(code: str, dialect: str) -> Iterator[HookTarget]:
     strings = re.findall(r"""'[^']*'|"[^"]*\"""", " ".join(_JINJA.findall(sql)))
     if effect := guess_effect(list_words(" ".join(strings))):
         yield HookTarget("", _COMPUTED, effect)
+    if _VARIABLE.fullmatch(sql.strip()):
+        yield HookTarget("", _COMPUTED, "adds")
+    sql = _STATEMENT_END.sub(";", sql)
     sql = _JINJA.sub(lambda jinja: _COMPUTED if jinja[0].startswith("{{") else " ", sql)
     yield from find_hook_targets(sql, dialect)

@@ -38,6 +38,7 @@ ORDERED_ROWS_MAX: Final = 100_000
 """The number of rows up to which a column is fetched whole, because order and frequencies are evidence of a copy."""
 DISTINCT_VALUES_MAX: Final = 10_000_000
 """The number of distinct values that are fetched from a longer column. They have to fit in memory."""
+_DATE: Final = re.compile(r"\d{4}-\d\d-\d\d")
 _WORD: Final = re.compile(r"[^\W\d_]{2,}")
 
 
@@ -249,10 +250,12 @@ def _find_copies(engine: Engine, rows: str, names: list[str], inputs: list[Input
         if not sources:
             continue
         cells = _fetch_values(engine, rows, name)
+        # Counts and labels often coincide with personal values, but a whole column of dates rarely does.
+        has_dates = any(map(_DATE.match, cells.drop_null()[:1].to_pylist()))
         for values in (cells, _split_words(cells)):
             column = LazyColumn(name, len(values), lambda values=values: values)
             for match in find_copied_columns([column], inputs, lambda _, sources=sources: sources):
-                if match.extent != "doubtful":
+                if match.extent != "doubtful" or has_dates:
                     source = f"`{match.source.name}` in {match.source.asset}"
                     reason = f"has values from {source}, which a Python model, function, or hook can read"
                     reasons.setdefault(name, reason)

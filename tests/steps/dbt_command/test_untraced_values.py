@@ -32,6 +32,7 @@ def configure(sql, **config):
 def start(shop, *exports, governed="*/*"):
     shop.query(
         "create schema raw; create table raw.people as select i as id, 'annual' as plan,"
+        " date '1980-01-01' + i::int as born,"
         " 'Zorb' || translate((i * 7919)::text, '0123456789', 'abcdefghij') as last_name from range(60) numbers(i)"
     )
     source = {"name": "crm", "schema": "raw", "tables": [{"name": "people"}, {"name": "members"}]}
@@ -44,7 +45,7 @@ def start(shop, *exports, governed="*/*"):
 
 def build_policy(exports, more="", governed="*/*"):
     entries = {f"*/{name}": f'outgoing\nkeep = ["id", "plan"]\n{more}' for name in exports}
-    classes = '[column_classes]\npersonal = ["last_name"]\n'
+    classes = '[column_classes]\npersonal = ["last_name", "born"]\n'
     return 'closed = ["outgoing"]\n' + build_policy_toml(entries | {governed: "internal"}, more=classes)
 
 
@@ -149,6 +150,14 @@ def test_removes_the_copies_from_an_export_that_is_a_view_or_has_its_own_hook(sh
     shop.dbt("run").expect(1, feed="error", hooked="error")
 
     assert list_leaking_tables(shop) == {"staged", "accounts"}
+
+
+def test_dates_in_another_order_count_as_a_copy(shop):
+    start(shop, "feed")
+    hook = "update {{ this }} set plan = (select born from raw.people where people.id = hooked.id * 7 % 60)"
+    shop.write(hooked=configure(f"select id, plan from {PEOPLE}", post_hook=hook), feed=select("hooked"))
+
+    shop.dbt("run").expect(1, hooked="success", feed="error")
 
 
 def test_export_of_sql_that_cannot_be_parsed_is_refused(shop):
