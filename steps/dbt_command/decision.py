@@ -13,13 +13,16 @@ from comity.libraries.sql_tracing.dbt_declarations import read_dbt_declarations
 from comity.node.client import (
     InputSpec,
     NodeError,
+    RefusalRequest,
     StepRequest,
     StepResponse,
 )
-from comity.node.client.connections import resolve_outage_wait
+from comity.node.client.connections import WorkerAccess, resolve_outage_wait
 from comity.node.client.delivery_schemas import DBT_ORCHESTRATOR
+from comity.node.client.relation_schemas import RelationsRequest
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import AssetName
+from comity.steps.dbt.relation_rules import RelationRules
 from comity.steps.dbt.remembered_lineage import fetch_model_lineage
 from comity.steps.dbt_command.task import DbtTask, log_to_dbt
 from comity.steps.evidence.measurement import CodeMeasurement, measure_context
@@ -35,11 +38,13 @@ from comity.steps.lifecycle.permit_requests import (
     WAIT_SLICE_S,
     build_not_permitted_error,
     format_reasons,
+    report_refusal,
     request_decision,
     require_unenforced_step,
 )
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.node_access.attesting_client import with_device_kind
+from comity.steps.node_access.governed_assets import read_governed_assets
 from comity.steps.node_access.launch_tickets import attach_authorization
 from comity.steps.node_access.node_location import NodeLocation, create_node_client
 from comity.steps.node_access.preview_selection import PREVIEW_PREFIX, detect_preview
@@ -96,6 +101,7 @@ def request_permits(
     try:
         client = RetryingClient(create_node_client(options.node), outage_wait_s, notify=log_to_dbt)
         if stack is not None:
+            _require_production_target(task, client, request, options)
             _take_lease(task, client, request, stack)
         started_at = client.clock()
         response = request_decision(client, request, options.wait_s, log_wait, code.root)
@@ -109,6 +115,29 @@ def request_permits(
     if outputs:
         _warn_about_declarations(task, client)
     return StepLifecycle(client, request, response, code, wait_max_s=options.wait_s)
+
+
+def _require_production_target(
+    task: DbtTask, client: RetryingClient, request: StepRequest, options: CommandOptions
+) -> None:
+    """Refuse a target that isn't in `production_targets` before the vote, so that the build gets no permit."""
+    # Another credential may belong to an environment other than production, which only the decision shows.
+    has_own_credential = options.credential or options.ticket or isinstance(options.node, WorkerAccess)
+    if has_own_credential or find_preview(""):
+        return
+    outputs = [output.asset for output in request.outputs]
+    # A failure is reported by the request for the decision. The target is checked again under any permit.
+    with suppress(NodeError, ConfigError):
+        governed = read_governed_assets(options.node) if outputs else None
+        if governed is None or not governed.is_enforced_for_step(outputs, ()):
+            return
+        once = RetryingClient(client, 0.0)
+        known = once.find_relations(RelationsRequest())
+        if cause := RelationRules(known).find_target_problem(next(iter(task.relations.values())).target):
+            report_refusal(
+                once, RefusalRequest(request.run, request.step, outputs, cause.message, [cause.code])
+            )
+            raise StepRefused(cause.message, [cause])
 
 
 def _take_lease(task: DbtTask, client: RetryingClient, request: StepRequest, stack: ExitStack) -> None:

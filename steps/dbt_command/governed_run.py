@@ -109,7 +109,8 @@ class GovernedRun:
                 self._check_unpermitted_models(partial(create_node_client, self._options.node))
         except StepError as error:
             self.error = error
-            can_test = not isinstance(error, NodeUnavailable) and "lease_held" not in error.codes
+            is_final = not {"lease_held", "relation_mismatch"}.isdisjoint(error.codes)
+            can_test = not (is_final or isinstance(error, NodeUnavailable))
             if self._step is None and self._names and can_test:
                 self._start_independent_tests(code)
             self._task.disable_hooks(is_testing=bool(self._independent_tests))

@@ -231,6 +231,11 @@ class StoredDbtModels:
             )
         latest = tables[1]
         is_out_of_reach = bool(latest.description.error) and not latest.description.is_missing
+        if not readable and is_out_of_reach and built is not None:
+            # As for an export's other tables, try the target that built it, unless the command specifies a target.
+            latest = tables[1] = self.tables.find_table(asset.name, asset.id, built) or latest
+            is_out_of_reach = bool(latest.description.error) and not latest.description.is_missing
+            readable = [] if latest.description.error else [latest]
         if not readable and is_out_of_reach:
             reason = f"The latest version is in {latest.relation.describe()}. {latest.description.error}"
             return StoredPartition(unreadable_reason=reason, is_record_out_of_reach=True)

@@ -1,10 +1,15 @@
 """Tests that one dbt model's problem stops only that model and its descendants."""
 
+import json
+
+import dagster as dg
 import pandas as pd
 import pytest
 from dagster_dbt.core import resource
 
 import comity
+from dbt_locations import build_dbt_definitions
+from dbt_processes import DBT, run_dbt
 from dbt_shop import select
 from study_coalitions import build_policy_toml
 from warehouse_clinic import open_step
@@ -112,3 +117,28 @@ def test_failed_model_does_not_block_a_follow_up_decision(shop):
     )
     run = shop.dbt("build", "--threads", "1").expect(1, broken="error", renamed="success")
     assert "Requesting a follow-up decision" in run.output
+
+
+def test_changed_file_of_a_dagster_asset_stops_only_its_readers(shop, tmp_path):
+    file = tmp_path / "leads.parquet"
+
+    @dg.asset(key=["crm", "leads"], metadata={"comity/data": str(file)})
+    def leads():
+        pd.DataFrame({"id": [1]}).to_parquet(file)
+
+    shop.start()
+    source = {"name": "crm", "tables": [{"name": "leads", "meta": {"external_location": str(file)}}]}
+    (shop.folder / "models/sources.yml").write_text(json.dumps({"sources": [source]}))
+    shop.write(staged="select * from {{ source('crm', 'leads') }}")
+    run_dbt([DBT, "parse", "--quiet"], shop.folder).check_returncode()
+    models = build_dbt_definitions(shop.folder / "target/manifest.json")
+    job = shop.govern(dg.Definitions.merge(models, dg.Definitions([leads])))
+    assert job.execute_in_process().success
+    records = get_records(shop, "repeat_buyers", "staged")
+    pd.DataFrame({"id": [2]}).to_parquet(file)
+
+    result = job.execute_in_process(asset_selection=list(models.assets[0].keys), raise_on_error=False)
+
+    assert not result.success
+    assert list_rebuilt(shop, records) == ["repeat_buyers"]
+    assert shop.query("from staged") == [(1,)]

@@ -1,12 +1,16 @@
 """Tests for dbt models whose SQL can run only in their materialization, or whose materialization keeps old rows."""
 
+import json
 import re
+from contextlib import closing
 
+import psycopg2
 import pytest
 from dagster_dbt.core import resource
 
 from comity.node.client.column_schemas import ColumnClassesRequest
 from dbt_shop import select
+from postgresql_server import run_postgresql
 from study_coalitions import build_policy_toml
 
 pytestmark = [
@@ -117,3 +121,27 @@ def test_table_that_its_materialization_kept_gets_no_new_record(shop, runner, mo
     option = re.search(r"`(--exclude \w+)`", shop.read_messages())[1]
     shop.dbt("build", *option.split()).expect(0)
     assert predict(shop, runner) == {"content_changed"}
+
+
+def test_materialized_view_is_refreshed_when_only_its_indexes_change(shop):
+    prepare(shop, hooked=MODELS["hooked"], numbered=MODELS["numbered"])
+    shop.write(
+        current="""{{ config(materialized='incremental', unique_key='id') }}
+            select id, '{{ var("plan", "old") }}'::text as plan from {{ ref('customers') }}""",
+        plans="""{{ config(materialized='materialized_view', indexes=[{'columns': [var('index', 'id')]}]) }}
+            select * from {{ ref('current') }}""",
+    )
+    with run_postgresql("UTC") as url:
+        login = {"host": url.partition("host=")[2], "dbname": "postgres", "user": "comity"}
+        target = login | {"type": "postgres", "password": "-", "port": 5432, "schema": "public"}
+        (shop.folder / "profiles.yml").write_text(
+            json.dumps({"shop": {"target": "t", "outputs": {"t": target}}})
+        )
+        with closing(psycopg2.connect(**login)) as connection, connection.cursor() as cursor:
+            connection.autocommit = True
+            cursor.execute("create sequence numbers")
+            shop.dbt("build").expect(0)
+            shop.dbt("run", "--select", "current+", "--vars", "{plan: new, index: plan}").expect(0)
+            cursor.execute("select min(plan), max(plan), nextval('numbers') from plans")
+            assert cursor.fetchall() == [("new", "new", 1)]
+    assert list_personal(shop, "hooked", "id", "contact") == ["contact"]
