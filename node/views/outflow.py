@@ -20,13 +20,16 @@ from comity.node.core.crossings import list_linked_intents
 from comity.node.derived_state.deliveries import find_route
 from comity.node.derived_state.disclosure_rules import (
     How,
+    RecipientName,
     classify_copy,
     find_key_recipient,
     is_agent_extract,
 )
+from comity.node.derived_state.locations import get_directory
 from comity.node.derived_state.step_starts import find_output_start, has_started, iter_staged_outputs
 from comity.node.store.rows import RecordRow
 from comity.node.store.state_rows import DeliveryRow
+from comity.node.views.delivery_attempts import AttemptIndex, identify_attempt
 from comity.node.views.uses import (
     find_delivered_destination,
     list_copy_approvers,
@@ -46,6 +49,7 @@ from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.limits import VOTE_REQUEST_AGE_S_MAX
 from comity.protocol.pooling.records import OFFER_EXTRACT_MEDIA_TYPE, is_site_response_asset
 from comity.protocol.serialization.envelope import Header
+from comity.protocol.serialization.identifiers import PRODUCTION
 from comity.protocol.serialization.name_escaping import AssetName
 
 BATCH_SIZE: Final = 25
@@ -59,7 +63,7 @@ _PROGRESS_KINDS: Final = ("vote", "permit", "refusal", "start", "actuation", "ob
 class EgressPath(NamedTuple):
     """One route by which an asset's data left the organization.
 
-    `to` is the receiving member or agent, or a delivery's destination. It is empty for an export, and for a step's side
+    `to` is the receiving member or agent, or a delivery's directory. It is empty for an export, and for a step's side
     effect outside the pipeline, such as sending a message.
     """
 
@@ -77,6 +81,7 @@ class Egress(NamedTuple):
         is_confirmed: false for a partner's step that isn't known to have started, and for a version of `comity export`
             whose upload wasn't reported.
         is_fetched: for a copy, whether the partner downloaded it through a share.
+        recipient: for a delivery, whoever got the file.
     """
 
     path: EgressPath
@@ -86,15 +91,21 @@ class Egress(NamedTuple):
     derived_from: tuple[str, ...] = ()
     is_confirmed: bool = True
     is_fetched: bool = False
+    recipient: RecipientName | None = None
 
 
 class _Event(NamedTuple):
-    """One disclosure. `key` identifies the version or step, and is the same in all of the node's coalitions."""
+    """One disclosure. `key` identifies the version or step, and is the same in all of the node's coalitions.
+
+    A delivery also has the name of its `attempt` and, if it isn't confirmed, its `intent`.
+    """
 
     egress: Egress
     at: int
     record: bytes
     key: Hashable
+    attempt: str = ""
+    intent: bytes = b""
 
 
 @dataclass(slots=True)
@@ -119,7 +130,7 @@ class EgressTracker:
         """The records to read again, because a related record has arrived or is still missing."""
 
     def add_egress_since(
-        self, core: CoalitionCore, since: int, found: dict[Egress, EgressHistory]
+        self, core: CoalitionCore, since: int, attempts: AttemptIndex, found: dict[Egress, EgressHistory]
     ) -> Iterator[None]:
         """Add to `found` the routes by which data left the organization at or after the time `since`.
 
@@ -146,8 +157,8 @@ class EgressTracker:
             if all(event.at < requested_since for event in events):
                 del self._events[record_id]
             for event in events:
-                if event.at >= since:
-                    history = found.setdefault(event.egress, EgressHistory())
+                if event.at >= since and (egress := _apply_attempt(core, event, attempts)):
+                    history = found.setdefault(egress, EgressHistory())
                     history.at, history.record = max((history.at, history.record), (event.at, event.record))
                     history.events.add(event.key)
             if number % BATCH_SIZE**2 == 0:
@@ -173,6 +184,20 @@ class EgressTracker:
             self._stale.add(row.id)
         else:
             self._stale.discard(row.id)
+
+
+def _apply_attempt(core: CoalitionCore, event: _Event, attempts: AttemptIndex) -> Egress | None:
+    """Return an event's route, with its recipient if it is a delivery, or `None` if the delivery failed."""
+    egress = event.egress
+    if egress.path.how != "delivery":
+        return egress
+    if (
+        not egress.is_confirmed
+        and attempts.get_status(core, event.record, event.intent, event.attempt) == "failed"
+    ):
+        return None
+    declared = min(egress.disclosure.contents.declared_recipients, default="")
+    return egress._replace(recipient=attempts.name_recipient(event.attempt, egress.path.to, declared))
 
 
 def _iter_row_batches(core: CoalitionCore, row_numbers: list[int]) -> Iterator[list[RecordRow]]:
@@ -272,7 +297,12 @@ class _EventReader:
         core = self._core
         reader = self._reader
         version = row.read_body(MaterializationRecord) if row.member == self._member else None
-        if version is None or not reader.is_first_export_record(core, row):
+        # A delivered version is listed with the observation of its delivery.
+        if version is None or core.store.find(DeliveryRow, row.id) is not None:
+            return []
+        if (route := find_route(core, version.intent)) is not None:
+            return self._read_possible_delivery(row, version, route.destination)
+        if not reader.is_first_export_record(core, row):
             return []
         export = reader.read(core, row)
         own = export.contents
@@ -287,10 +317,22 @@ class _EventReader:
             )
             if number % BATCH_SIZE == 0:
                 yield
-        is_confirmed = not _is_awaiting_delivery(core, row.id, version)
-        egress = Egress(EgressPath(export.asset, "export", ""), is_confirmed=is_confirmed)
+        egress = Egress(EgressPath(export.asset, "export", ""))
         exports = (egress._replace(disclosure=export._replace(contents=each)) for each in contents or {own})
         return [_Event(each, row.at, row.id, _get_version_key(version)) for each in exports]
+
+    def _read_possible_delivery(
+        self, row: RecordRow, version: MaterializationRecord, destination: str
+    ) -> list[_Event]:
+        """Describe a version that `comity export` committed, but whose delivery isn't confirmed."""
+        core = self._core
+        header = row.read_header()
+        if header is None or (header.outcome, header.realm) != ("promoted", PRODUCTION):
+            return []
+        path = EgressPath(version.asset, "delivery", get_directory(destination))
+        egress = Egress(path, self._reader.read(core, row), is_confirmed=False)
+        attempt = identify_attempt(core, row.id)
+        return [_Event(egress, row.at, row.id, _get_version_key(version), attempt, version.intent)]
 
     def _read_observation(self, row: RecordRow) -> Generator[None, None, list[_Event]]:
         body = row.read_body(Observation)
@@ -310,7 +352,8 @@ class _EventReader:
                 continue
             egress = yield from self._describe_transfer(row.id, header, body, found, version)
             if egress is not None:
-                events.append(_Event(egress, row.at, subject, _get_version_key(version)))
+                attempt = identify_attempt(self._core, subject) if body.claim == DELIVERY_CLAIM else ""
+                events.append(_Event(egress, row.at, subject, _get_version_key(version), attempt))
         return events
 
     def _describe_transfer(
@@ -319,7 +362,9 @@ class _EventReader:
         """Describe the delivery, copy, or forward that an observation states about the version in `row`."""
         core = self._core
         if body.claim == DELIVERY_CLAIM:
-            path = EgressPath(version.asset, "delivery", find_delivered_destination(core, row.id))
+            path = EgressPath(
+                version.asset, "delivery", get_directory(find_delivered_destination(core, row.id))
+            )
             return Egress(path, self._reader.read(core, row)) if row.member == self._member else None
         if (copy := classify_copy(self._member, header, body, row.member, version.asset)) is None:
             return None
@@ -356,13 +401,6 @@ class _EventReader:
             linked = list_linked_intents(self._core, row.id)
             disclosure = self._reader.read_extract(linked, output) if path.how == "agent" else Disclosure()
             yield _Event(Egress(path, disclosure), started[0], row.id, linked[0][1])
-
-
-def _is_awaiting_delivery(core: CoalitionCore, version_id: bytes, version: MaterializationRecord) -> bool:
-    """Check whether `comity export` committed a version, but hasn't reported that it uploaded the file."""
-    if find_route(core, version.intent) is None:
-        return False
-    return core.store.find(DeliveryRow, version_id) is None
 
 
 def _find_own_sources(

@@ -60,6 +60,7 @@ from comity.node.web_ui.export_columns import build_column_rows
 from comity.node.web_ui.login_flow import OidcLoginFlow
 from comity.node.web_ui.overview import PERIODS, OverviewBuilder
 from comity.node.web_ui.pooled_queries import build_pooled_query_routes
+from comity.node.web_ui.recipient_page import build_recipient_view
 from comity.node.web_ui.reports import ReportGenerator
 from comity.node.web_ui.results import build_result_routes
 from comity.node.web_ui.sessions import Session, SessionStore
@@ -354,6 +355,12 @@ def _build_view_routes(coalition: WebUiCoalition) -> OperationGroup:
     async def list_export_columns(name: Name, partition: Name = "") -> Response:
         rows = build_column_rows(core, name, partition)
         return build_json_response(await run_generator_incrementally(service, rows))
+
+    @router.get("/recipient")
+    async def get_recipient(name: Name) -> Response:
+        return build_json_response(
+            await run_generator_incrementally(service, build_recipient_view(core, name))
+        )
 
     @router.get("/lineage")
     async def get_lineage(name: Name) -> Response:

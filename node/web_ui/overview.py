@@ -19,6 +19,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.peers import PeerConnection
 from comity.node.core.service import CoalitionService
 from comity.node.store.rows import DAY_S
+from comity.node.views.delivery_attempts import AttemptIndex
 from comity.node.views.health import list_health_problems
 from comity.node.views.invalidated_versions import list_own_invalidated_versions
 from comity.node.views.outflow import Egress, EgressHistory, EgressTracker
@@ -27,6 +28,7 @@ from comity.node.views.stored_data import StoredDataScan
 from comity.node.web_ui.overview_assets import build_export_rows, describe_stored_data, read_latest_versions
 from comity.node.web_ui.overview_egress import build_egress_tables, list_audit_mode_patterns
 from comity.node.web_ui.overview_stops import summarize_refusals, summarize_stopped_steps
+from comity.node.web_ui.recipient_page import summarize_recipients
 
 PERIODS: Final = (30, 92, 365)
 """The numbers of days that the overview can cover: a month, a quarter, or a year. Audit reports go further back."""
@@ -122,12 +124,15 @@ class OverviewBuilder:
         period = self._periods[days]
         since = now - days * DAY_S
         egress = dict[Egress, EgressHistory]()
+        attempts = AttemptIndex(first)
         scans = [StoredDataScan(core) for core in first.coalitions]
         for scan in scans:
             yield from scan.scan_all_assets(checks_policy=True)
-            yield from period.trackers[scan.core.coalition].add_egress_since(scan.core, since, egress)
+            yield from period.trackers[scan.core.coalition].add_egress_since(
+                scan.core, since, attempts, egress
+            )
         egress_tables = yield from build_egress_tables(first, egress, EXPORT_ROWS_MAX)
-        versions = yield from read_latest_versions(first)
+        versions = yield from read_latest_versions(first, attempts)
         exports = yield from build_export_rows(scans, versions)
         summaries = (version.summary for version in versions.values())
         rows = sorted(summaries, key=lambda row: (not row["classed"], not row["guessed"], row["asset"]))
@@ -135,7 +140,7 @@ class OverviewBuilder:
             row.update(describe_stored_data(row["asset"], scans))
             yield None
         refusals = yield from summarize_refusals(first, since)
-        stops = yield from summarize_stopped_steps(first, since)
+        stops = yield from summarize_stopped_steps(first, since, attempts)
         period.lifetime_s = sum(scan.versions_checked for scan in scans) // ASSETS_PER_SECOND
         active = first.coalitions.list_active_cores()
         yield {
@@ -149,6 +154,7 @@ class OverviewBuilder:
             "classes": Counter(name for row in rows for name in row["classes"]).most_common(),
             **egress_tables,
             "unenforced": list_audit_mode_patterns(first, since),
+            **summarize_recipients(first, since),
             **refusals,
             **stops,
             "stored_data_problems": [

@@ -15,11 +15,12 @@ from comity.node.derived_state.exports import build_review_command
 from comity.node.derived_state.inspections import find_asset_inspection
 from comity.node.store.head_names import build_head_name
 from comity.node.store.queries import iter_heads_by_asset
+from comity.node.views.delivery_attempts import AttemptIndex, identify_attempt
 from comity.node.views.exports import iter_active_exports
 from comity.node.views.invalidated_versions import list_own_invalidated_versions
 from comity.node.views.paging import LISTED_MAX
 from comity.node.views.stored_data import StoredDataScan
-from comity.node.views.version_disclosures import Contents, DisclosureReader, find_record_row
+from comity.node.views.version_disclosures import DisclosureReader, find_record_row
 from comity.node.web_ui.overview_egress import describe_columns
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.decision_inputs.extracts import get_extract_source
@@ -36,12 +37,15 @@ class LatestVersion(NamedTuple):
     partition: str
     generation: int
     at: int
-    contents: Contents
     summary: dict[str, Any]
     destination: str
+    delivery: str
+    """The `AttemptStatus` of a version of `comity export`, or an empty string for any other version."""
 
 
-def read_latest_versions(first: CoalitionCore) -> Generator[None, None, dict[str, LatestVersion]]:
+def read_latest_versions(
+    first: CoalitionCore, attempts: AttemptIndex
+) -> Generator[None, None, dict[str, LatestVersion]]:
     """Read the latest version of each of this organization's assets."""
     reader = DisclosureReader()
     versions = dict[str, LatestVersion]()
@@ -69,12 +73,16 @@ def read_latest_versions(first: CoalitionCore) -> Generator[None, None, dict[str
                 summary = {
                     "asset": asset,
                     "partition": head.partition,
+                    "names": list(map(unescape_column_name, contents.columns)),
                     **describe_columns(core, asset, contents),
                 }
                 body = row.read_body(MaterializationRecord)
                 route = find_route(core, body.intent) if body else None
                 destination = route.destination if route else ""
-                versions[asset] = LatestVersion(*position, row.at, contents, summary, destination)
+                delivery = ""
+                if body and route:
+                    delivery = attempts.get_status(core, row.id, body.intent, identify_attempt(core, row.id))
+                versions[asset] = LatestVersion(*position, row.at, summary, destination, delivery)
     return versions
 
 
@@ -125,8 +133,12 @@ def build_export_rows(
 
 
 def _describe_recorded_columns(version: LatestVersion) -> dict[str, Any]:
-    names = list(map(unescape_column_name, version.contents.columns))
-    return {**version.summary, "names": names, "at": version.at, "destination": version.destination}
+    return {
+        **version.summary,
+        "at": version.at,
+        "destination": version.destination,
+        "delivery": version.delivery,
+    }
 
 
 def _describe_export_rule(core: CoalitionCore, export: ExportState) -> dict[str, Any]:

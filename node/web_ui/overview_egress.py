@@ -9,23 +9,26 @@ from functools import cache
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from comity.attestation.authority.epochs import list_epoch_signers
+from comity.attestation.policy.exports import get_export_settings
 from comity.node.coalition.personal_column_names import list_possibly_personal_columns
 from comity.node.core.control_records import iter_control_records
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.audit_mode_records import parse_audit_mode_records
-from comity.node.derived_state.disclosure_rules import BASES, get_basis
+from comity.node.derived_state.disclosure_rules import BASES, RecipientName, get_basis
 from comity.node.derived_state.listing_quotas import select_round_robin
 from comity.node.derived_state.share_grants import list_recipient_changes
 from comity.node.views.outflow import Egress, EgressHistory, EgressPath
 from comity.node.views.version_disclosures import Authorization, Contents, classify_columns, group_by_column
+from comity.protocol.decision_inputs.column_classes import fold_case
+from comity.protocol.decision_inputs.value_obligations import PSEUDONYM, REPLACEMENT_LABELS
 from comity.protocol.serialization.name_escaping import unescape_column_name
 
 AUTHORIZATIONS_MAX: Final = 20
 """The number of different combinations of policy versions and approvers in one row. Audit reports list all of them."""
 ROWS_PER_BATCH: Final = 20
 
-_GroupKey: TypeAlias = tuple[EgressPath, Contents, bool]
-"""A route, what was sent by it, and whether that is confirmed."""
+_GroupKey: TypeAlias = tuple[EgressPath, Contents, bool, RecipientName | None]
+"""A route, what was sent by it, whether that is confirmed, and the recipient of a delivery."""
 
 
 class _Detail(NamedTuple):
@@ -38,12 +41,16 @@ class _Detail(NamedTuple):
 def describe_columns(core: CoalitionCore, asset: str, contents: Contents) -> dict[str, Any]:
     """Describe a version's columns, with the classes that they had then or that any policy gives them now."""
     classes = set(contents.classes)
+    plain = set[str]()
     for coalition in core.coalitions.list_active_cores():
         if (governance := coalition.record_set.get_governance()) is not None:
             classes |= classify_columns(governance, asset, contents.columns)
+            for export in governance.list_exports(asset):
+                plain |= get_export_settings(export).plain
     names = list(map(unescape_column_name, contents.columns))
     classed = group_by_column(classes)
     labeled = {name for name, _ in (*classes, *contents.replaced)}
+    labeled.update(unescape_column_name(name) for name in contents.columns if fold_case(name) in plain)
     return {
         "classes": sorted(contents.data_classes),
         "classed": classed,
@@ -64,12 +71,12 @@ def build_egress_tables(
     """
     groups = defaultdict[_GroupKey, list[Egress]](list)
     for egress in sorted(found, key=lambda egress: (-found[egress].at, egress.path)):
-        groups[egress.path, egress.disclosure.contents, egress.is_confirmed].append(egress)
-    copied = {(path, contents) for path, contents, _ in groups if path.how == "copy"}
+        groups[egress.path, egress.disclosure.contents, egress.is_confirmed, egress.recipient].append(egress)
+    copied = {(path, contents) for path, contents, *_ in groups if path.how == "copy"}
     copied_assets = {(path.asset, contents) for path, contents in copied}
     describe_authorization = cache(_describe_authorization)
     details = list[_Detail]()
-    for (path, contents, _), group in groups.items():
+    for (path, contents, *_), group in groups.items():
         # A partner's use adds nothing to the fact that it has a copy.
         if path.how == "use" and (path._replace(how="copy"), contents) in copied:
             continue
@@ -120,6 +127,7 @@ def _describe_group(
         "derived_from": sorted({asset for egress in group for asset in egress.derived_from}),
         "is_confirmed": latest.is_confirmed,
         "declared_recipients": recipients,
+        "recipient": latest.recipient._asdict() if latest.recipient else None,
         "is_adopted": contents.is_adopted,
         "is_sealed": contents.is_sealed,
         "read_from": contents.read_from,
@@ -144,20 +152,17 @@ def _group_by_recipient(details: list[_Detail], listed: set[int]) -> list[dict[s
 
     Each result includes its newest row, and the others whose indices are in `listed`.
     """
-    delivered = set[Hashable]().union(*(events for row, events in details if row["how"] == "delivery"))
-    groups = defaultdict[tuple[str, str, str], list[int]](list)
-    for index, (row, events) in enumerate(details):
-        # An export without a recipient adds nothing to the deliveries of the same versions.
-        if row["how"] == "export" and not row["declared_recipients"] and events <= delivered:
-            continue
-        for name in row["declared_recipients"] or [row["to"]]:
-            groups[name, _get_recipient_kind(row), row["asset"]].append(index)
+    groups = defaultdict[tuple[str, str, str, str], list[int]](list)
+    for index, (row, _) in enumerate(details):
+        for kind, name, key in _list_recipients(row):
+            groups[name, kind, key, row["asset"]].append(index)
     disclosures = list[dict[str, Any]]()
-    for (recipient, kind, asset), indices in groups.items():
+    for (recipient, kind, key, asset), indices in groups.items():
         disclosures.append(
             {
                 "recipient": recipient,
                 "recipient_kind": kind,
+                "recipient_key": key,
                 "asset": asset,
                 **_summarize([details[index] for index in indices]),
                 "details": [
@@ -169,42 +174,74 @@ def _group_by_recipient(details: list[_Detail], listed: set[int]) -> list[dict[s
     return sorted(disclosures, key=lambda disclosure: -disclosure["at"])
 
 
-def _get_recipient_kind(detail: dict[str, Any]) -> str:
+def _list_recipients(detail: dict[str, Any]) -> list[tuple[str, str, str]]:
+    """Return the kind, name, and key in `recipients.toml` of each of a row's recipients."""
+    # A restore can lose a delivery's destination, which leaves its recipient without a name.
+    if (recipient := detail["recipient"]) and recipient["name"]:
+        return [(recipient["kind"], recipient["name"], recipient["key"])]
     if detail["declared_recipients"]:
-        return "declared"
+        return [("declared", name, "") for name in detail["declared_recipients"]]
     if not detail["to"]:
-        return "unknown"
-    return {"agent": "agent", "extract": "agent", "delivery": "destination"}.get(detail["how"], "partner")
+        return [("unknown", "", "")]
+    return [("agent" if detail["how"] in ("agent", "extract") else "partner", detail["to"], "")]
+
+
+def _list_replaced_personal_columns(row: dict[str, Any]) -> list[str]:
+    """List the replaced columns that concern people. A pseudonym always does, whereas a masked price doesn't."""
+    suspected = list_possibly_personal_columns(row["asset"], list(row["replaced"]))
+    return [
+        name
+        for name, labels in row["replaced"].items()
+        if name in row["classed"] or name in suspected or REPLACEMENT_LABELS[PSEUDONYM] in labels
+    ]
 
 
 def _summarize(details: list[_Detail]) -> dict[str, Any]:
-    # The summary of a confirmed disclosure leaves out what may not have happened.
-    counted = [detail for detail in details if detail.row["is_confirmed"]] or details
+    # A confirmed disclosure's summary omits steps that may not have started, but not files that may have arrived.
+    counted = [
+        each for each in details if each.row["is_confirmed"] or each.row["how"] == "delivery"
+    ] or details
     rows = [detail.row for detail in counted]
     # A key opens a copy, and isn't a transfer of its own.
     transfers = [detail for detail in counted if detail.row["how"] != "key"] or counted
     personal = set[str]()
     replaced = set[str]()
+    guessed = set[str]()
     sources = set[str]()
     for row in rows:
         personal.update(row["classed"].keys() - row["replaced"].keys())
-        replaced.update(row["replaced"])
+        replaced.update(_list_replaced_personal_columns(row))
+        guessed.update(row["guessed"])
         sources.update(row["derived_from"])
     is_unknown = any(not row["columns"] and row["how"] != "answer" for row in rows)
-    states = {"unmasked": personal, "unknown": is_unknown, "replaced": replaced, "none": True}
+    states = {
+        "unmasked": personal,
+        "unknown": is_unknown,
+        "possible_pii": guessed,
+        "replaced": replaced,
+        "none": True,
+    }
+    deliveries = [detail for detail in counted if detail.row["how"] == "delivery"]
     return {
         "how": sorted({row["how"] for row in rows}),
         "basis": min((row["basis"] for row in rows), key=BASES.index),
-        "is_confirmed": rows[0]["is_confirmed"],
+        "is_confirmed": any(row["is_confirmed"] for row in rows),
         "is_sealed": all(row["is_sealed"] for row in rows),
         "via": next((row["via"] for row in rows if row["via"]), ""),
         "derived_from": sorted(sources),
         "personal": next(state for state, applies in states.items() if applies),
         "personal_columns": sorted(personal),
         "replaced_columns": sorted(replaced),
-        "times": len(set[Hashable]().union(*(detail.events for detail in transfers))),
+        "possible_pii_columns": sorted(guessed),
+        "destinations": sorted({detail.row["to"] for detail in deliveries}),
+        "times": _count_events(transfers),
+        "unconfirmed_times": _count_events([each for each in deliveries if not each.row["is_confirmed"]]),
         "at": rows[0]["at"],
     }
+
+
+def _count_events(details: list[_Detail]) -> int:
+    return len(set[Hashable]().union(*(detail.events for detail in details)))
 
 
 def _describe_authorization(authorization: Authorization) -> dict[str, Any] | None:

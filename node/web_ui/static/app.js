@@ -11,12 +11,14 @@ import { exportsList } from "./exports.js";
 import { key as keyView } from "./key.js";
 import { heldKey } from "./keys.js";
 import { lineage } from "./lineage.js";
-import { comeBack, hasProvider, isBack, logIn, mayRenew, putAside, stopRenewing, takeUp } from "./login.js";
+import { comeBack, hasProvider, isBack, logIn, mayRenew, putAside, saveBookmark, stopRenewing, takeBookmark, takeUp } from "./login.js";
 import { overviewPage } from "./overview.js";
 import { assetsPage, stopsPage } from "./overview_lists.js";
 import { questions } from "./questions.js";
+import { recipientPage, recipientsPage } from "./recipient_page.js";
 import { report } from "./report.js";
 import { result } from "./result.js";
+import { searchPage } from "./search.js";
 import { formatError } from "./sentence.js";
 import { choose, enter, get, hasSession, leave } from "./server.js";
 import { followTogether } from "./tabs.js";
@@ -27,7 +29,7 @@ import { placeOf, waiting, waitingFor } from "./waiting.js";
 const REFRESH_MS = 30_000; // what no event tells: that time passes
 const SLOW_MS = 2_000;
 const AGAIN_MS = 2_000;
-const PARENT_VIEWS = new Map([["export", "exports"]]);
+const PARENT_VIEWS = new Map([["export", "exports"], ["recipient", "disclosures"], ["recipients", "disclosures"], ["search", "overview"]]);
 
 const main = document.getElementById("main");
 const status = document.getElementById("status");
@@ -95,6 +97,9 @@ async function load({ view, rest }) {
   if (view === "exports") return exportsList(rest, reload);
   if (view === "export") return exportPage(rest, reload);
   if (view === "disclosures") return disclosuresPage(state, reload, navigate);
+  if (view === "recipients") return recipientsPage(reload);
+  if (view === "recipient") return recipientPage(rest);
+  if (view === "search") return searchPage(rest, reload);
   if (view === "stops") return stopsPage(rest, reload, navigate);
   if (view === "assets") return assetsPage(rest, reload);
   if (view === "attention") return attentionPage(key, rest, reload);
@@ -290,6 +295,7 @@ async function begin() {
       history.replaceState(null, "", "/");
       await enter({ code: code[1] });
       stopRenewing();
+      history.replaceState(null, "", `/${takeBookmark()}`);
     } else if (isBack) await comeBack();
   } catch (error) {
     // A person who opens a used link again, or one that somebody made up, keeps the session that there is.
@@ -298,6 +304,7 @@ async function begin() {
   const aside = takeUp();
   if (aside?.answer || aside?.said) [state, place, wanted] = [aside, location.hash, aside.answer === "decline" ? "reason" : "title"];
   if (!hasSession()) {
+    saveBookmark();
     ended();
     say(refused);
     return;
@@ -314,6 +321,7 @@ async function begin() {
     if (!location.hash && yours.length) history.replaceState(null, "", yours.length === 1 ? placeOf(yours[0]) : "#/waiting");
   } catch (error) {
     if (error.code === "session_ended") {
+      saveBookmark();
       ended();
       say(refused);
       return;

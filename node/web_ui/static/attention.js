@@ -1,10 +1,11 @@
 // @ts-check
-// Lists what needs attention: waiting requests, audit mode, health problems, and exports with a warning.
+// Lists what needs attention: waiting requests, feeds, audit mode, health problems, and exports with a warning.
 
 import { command } from "./commands.js";
 import { codeName, el, folded, grouped, list } from "./dom.js";
+import { describeTroubledFeed, linkToExport, listTroubledFeeds } from "./feeds.js";
 import { loadOverview, renderHeading } from "./overview_data.js";
-import { assetName, NAMED_MAX } from "./overview_tables.js";
+import { NAMED_MAX } from "./overview_tables.js";
 import { counted, row, withPeriod } from "./sentence.js";
 import { withCode } from "./stored.js";
 import { waitingFor } from "./waiting.js";
@@ -14,6 +15,7 @@ import { badge } from "./words.js";
 /** @typedef {{ label: string, text: unknown, commands?: string[] }} Item */
 
 const OVERVIEW_ITEMS_MAX = 5;
+const FEED_CHECKS = ["feeds", "uploads"];
 /** @type {[string, (entry: Json) => boolean, string][]} */
 const EXPORT_CHECKS = [
   ["Out of date", (entry) => entry.invalid.includes("barred"), "Affected by a withdrawal: "],
@@ -24,16 +26,24 @@ const EXPORT_CHECKS = [
   ],
   ["Warning", (entry) => entry.warnings.length > 0, "Check the stored data of "],
   ["Review", (entry) => Boolean(entry.review), "Review the columns of "],
+  ["Review", (entry) => entry.recorded?.guessed.length > 0, "Possible PII in "],
 ];
 
 /** @type {(data: Json) => Json[]} */
-export function listTroubledExports({ exports }) {
-  return exports.filter((/** @type {Json} */ entry) => EXPORT_CHECKS.some(([, applies]) => applies(entry)));
+export function listTroubledExports(data) {
+  const troubled = new Set(listTroubledFeeds(data).map((feed) => feed.asset));
+  return data.exports.filter(
+    (/** @type {Json} */ entry) =>
+      troubled.has(entry.asset) || EXPORT_CHECKS.some(([, applies]) => applies(entry)),
+  );
 }
 
 /** @type {(data: Json) => Json[]} */
 export function listHealthProblems(data) {
-  const problems = data.coalitions.flatMap((/** @type {Json} */ coalition) => coalition.problems);
+  /** @type {Json[]} */
+  const all = data.coalitions.flatMap((/** @type {Json} */ coalition) => coalition.problems);
+  // A problem about one feed has its own item, with links.
+  const problems = all.filter(({ check, about }) => !(about && FEED_CHECKS.includes(check)));
   return [
     ...new Map([...problems, ...data.stored_data_problems].map((each) => [each.sentence, each])).values(),
   ];
@@ -50,6 +60,7 @@ export function listAttentionItems(data, waits) {
       commands: ["comity audit-mode report", "comity audit-mode end ASSET"],
     });
   }
+  items.push(...listTroubledFeeds(data).map((feed) => describeTroubledFeed(data, feed)));
   for (const problem of listHealthProblems(data)) {
     const commands = problem.command ? [problem.command] : [];
     items.push({ label: "Problem", text: withCode(withPeriod(problem.sentence)), commands });
@@ -57,11 +68,7 @@ export function listAttentionItems(data, waits) {
   for (const [label, applies, prefix] of EXPORT_CHECKS) {
     const [first, ...others] = data.exports.filter(applies);
     if (!first) continue;
-    const link = el(
-      "a",
-      { href: `#/export/${encodeURIComponent(first.asset)}` },
-      assetName(data, first.asset),
-    );
+    const link = linkToExport(data, first.asset);
     const more = el("a", { href: `#/exports/${data.days}` }, counted(others.length, "other export"));
     items.push({ label, text: [prefix, link, others.length > 0 && [" and ", more]] });
   }
@@ -108,7 +115,7 @@ function listWaitingItems({ coalitions }, { said: { rows, count }, yours }) {
 /** @type {(items: Item[], hasCommands: boolean) => Node} */
 function renderItems(items, hasCommands) {
   const entries = items.map(({ label, text, commands = [] }, index) => [
-    badge(label === "Waiting" || label === "Review" ? "marked" : "refuse", label),
+    badge(["Waiting", "Review", "Unconfirmed"].includes(label) ? "marked" : "refuse", label),
     el("span", {}, text),
     hasCommands && commands.length > 0 && folded(`fix-${index}`, "Commands", list(commands.map(command))),
   ]);

@@ -35,6 +35,7 @@ export function renderDetails(data, { details, details_count: count }, id) {
 function describeEvent(data, detail) {
   const sources = detail.derived_from.map((/** @type {string} */ asset) => assetLink(data, asset));
   const isExport = detail.how === "export";
+  const isDelivery = detail.how === "delivery";
   const lines = [
     [
       detail.via ? `Forwarded by ${detail.via}` : describeHow(detail.how, detail),
@@ -43,8 +44,11 @@ function describeEvent(data, detail) {
       `. ${BASIS[detail.basis]}.`,
     ],
     detail.via && ["Derived from ", sources.length ? row(sources) : "your data", "."],
+    isDelivery && ["Destination: ", codeName(detail.to)],
     !detail.is_confirmed &&
-      (isExport ? "No upload was reported." : "Your node has no record that the step started."),
+      (isDelivery
+        ? "The upload wasn't confirmed, so the file may have arrived."
+        : "Your node has no record that the step started."),
     isExport && detail.is_adopted && "It was adopted as an existing export.",
     isExport && detail.read_from && "An export step that records no table, such as an upload, finished.",
     isExport && detail.is_copied && "The partners that received a copy have their own rows.",

@@ -21,6 +21,7 @@ export const HOW = {
 
 /** @type {(how: string, row: Json) => string} */
 export function describeHow(how, row) {
+  if (how === "delivery" && !row.is_confirmed) return "May have been delivered";
   return how === "copy" && row.is_sealed ? "Received an encrypted copy" : HOW[how];
 }
 
@@ -37,6 +38,7 @@ export const BASIS = {
 export const PERSONAL = {
   unmasked: "Unmasked personal data",
   unknown: "Contents unknown",
+  possible_pii: "Possible PII",
   replaced: "Replaced personal data",
   none: "No personal data recorded",
 };
@@ -56,8 +58,49 @@ const CSV_COLUMNS = {
   personal_columns: (row) => row.personal_columns,
   replaced_columns: (row) => row.replaced_columns,
   times: (row) => row.times,
-  latest: (row) => new Date(row.at * 1000).toISOString(),
+  latest: (row) => formatTime(row.at),
+  unconfirmed_times: (row) => row.unconfirmed_times,
+  possible_pii_columns: (row) => row.possible_pii_columns,
+  destinations: (row) => row.destinations,
+  allowed_by: listPolicies,
+  approved_by: listApprovers,
 };
+
+/** @param {number} seconds */
+function formatTime(seconds) {
+  return new Date(seconds * 1000).toISOString();
+}
+
+/** @type {(row: Json) => Json[]} */
+function listAuthorizations(row) {
+  return row.details.flatMap((/** @type {Json} */ detail) => detail.allowed);
+}
+
+/** @param {Json} row */
+function listPolicies(row) {
+  const policies = listAuthorizations(row).flatMap((entry) => entry.policies);
+  const texts = policies.map((policy) => {
+    if (!policy) return "unknown policy";
+    const name = policy.shared_as ? `shared policy ${policy.shared_as}` : "your policy";
+    return `${name}, version ${policy.version}, signed by ${policy.signers.join(" and ")}`;
+  });
+  const isPartial =
+    row.details_count > row.details.length ||
+    row.details.some((/** @type {Json} */ detail) => detail.allowed_count > detail.allowed.length);
+  return [...new Set(texts), ...(isPartial ? ["more in the audit report"] : [])];
+}
+
+/** @param {Json} row */
+function listApprovers(row) {
+  const people = [];
+  for (const { policies, copy_approved_by: copyApprovers } of listAuthorizations(row)) {
+    people.push(
+      ...policies.flatMap((/** @type {Json} */ policy) => policy?.approved_by ?? []),
+      ...copyApprovers,
+    );
+  }
+  return [...new Set(people)];
+}
 
 /** @type {(row: Json) => string} */
 export function nameRecipient({ recipient }) {
@@ -75,9 +118,19 @@ export function linkToDisclosures(filters) {
   return `#/disclosures?${new URLSearchParams(Object.entries(filters).filter(([, value]) => value))}`;
 }
 
-/** @type {(rows: Json[]) => string} */
-export function formatCsv(rows) {
+/** @type {(rows: Json[], unknownPeriods: Json[]) => string} */
+export function formatCsv(rows, unknownPeriods) {
   const values = rows.map((row) => Object.values(CSV_COLUMNS).map((read) => read(row)));
+  for (const { start, end } of unknownPeriods) {
+    /** @type {Json} */
+    const cells = {
+      recipient: `Unknown from ${formatTime(start)} until the node was restored`,
+      recipient_kind: "unknown_period",
+      personal: "unknown",
+      latest: formatTime(end),
+    };
+    values.push(Object.keys(CSV_COLUMNS).map((name) => cells[name] ?? ""));
+  }
   const lines = [Object.keys(CSV_COLUMNS), ...values].map(
     (cells) => `${cells.map(formatCell).join(",")}\r\n`,
   );

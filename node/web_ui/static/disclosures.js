@@ -11,6 +11,7 @@ import {
   PERSONAL,
 } from "./disclosure_rows.js";
 import { codeName, el, folded, time } from "./dom.js";
+import { linkToRecipient, renderUnknownPeriods } from "./feeds.js";
 import { loadOverview, renderHeading, renderPeriod, renderSelect, shortenAsset } from "./overview_data.js";
 import { assetLink, assetName, foldedRow } from "./overview_tables.js";
 import { counted, row as joinItems } from "./sentence.js";
@@ -32,7 +33,11 @@ export async function disclosuresPage(state, reload, navigate) {
   const data = await loadOverview(filters.days, reload);
   const rows = data.disclosures.filter((/** @type {Json} */ row) => matchesFilters(row, filters));
   const period = renderPeriod(data, (days) => linkToDisclosures({ ...filters, days, page: "" }), navigate);
-  const download = el("button", { id: "download", on: { click: () => downloadCsv(rows) } }, "Download CSV");
+  const download = el(
+    "button",
+    { id: "download", on: { click: () => downloadCsv(data, rows) } },
+    "Download CSV",
+  );
   const omitted = data.disclosures_count - data.disclosures.length;
   const truncated = `The table, filters, and download omit ${counted(omitted, "row")}. See the audit report for the rest.`;
   state.expanded ??= new Set();
@@ -43,6 +48,7 @@ export async function disclosuresPage(state, reload, navigate) {
       renderHeading("Disclosures", data, period, download),
       el("div", { class: "actions filters" }, renderFilters(data, filters, navigate)),
       data.unenforced.length > 0 && renderAuditModeWarning(data),
+      renderUnknownPeriods(data),
       omitted > 0 && el("p", { class: "sure", id: "omitted" }, truncated),
       el("section", { class: "card", id: "disclosures" }, renderPage(data, rows, filters, state.expanded)),
       folded("limits", "About this list", el("p", {}, LIMITS.replace(/\s+/g, " "))),
@@ -133,7 +139,9 @@ function renderPage(data, rows, filters, expanded) {
 
 /** @type {(data: Json, row: Json, expanded: Set<string>) => Node[]} */
 function renderRow(data, row, expanded) {
-  const id = encodeURIComponent([row.recipient_kind, row.recipient, row.asset, row.via].join(" "));
+  const id = encodeURIComponent(
+    [row.recipient_kind, row.recipient_key, row.recipient, row.asset, row.via].join(" "),
+  );
   const content = el("td", { colspan: HEADINGS.length }, renderDetails(data, row, id));
   const details = el("tr", { class: "details", hidden: !expanded.has(id) }, content);
   const name = el("bdi", {}, nameRecipient(row));
@@ -146,16 +154,39 @@ function renderRow(data, row, expanded) {
   const asset = row.how.includes("answer") ? assetName(data, row.asset) : assetLink(data, row.asset);
   const how = row.how.map((/** @type {string} */ key) => el("div", {}, describeHow(key, row)));
   const basis = [BASIS[row.basis], !row.is_confirmed && ", but no delivery is confirmed"];
-  const values = [toggle, asset, renderPersonalData(row), how, basis, row.times, time(row.at)];
+  const note = renderRecipientNote(row);
+  const recipient = [toggle, note && el("div", { class: "recipient-link quiet" }, note)];
+  const times = [
+    row.times,
+    row.unconfirmed_times > 0 && el("div", { class: "quiet" }, `${row.unconfirmed_times} unconfirmed`),
+  ];
+  const values = [recipient, asset, renderPersonalData(row), how, basis, times, time(row.at)];
   const cells = values.map((value, index) => el("td", { "data-label": index > 0 && HEADINGS[index] }, value));
   return [el("tr", { class: "disclosure" }, cells), details];
 }
 
+/** @type {(row: Json) => unknown} */
+function renderRecipientNote({ recipient: name, recipient_key: key, recipient_kind: kind, destinations }) {
+  if (key) return linkToRecipient({ key, name }, "Contract and deliveries");
+  // Comity observed where the files went, whereas the name is only the policy's claim.
+  return (
+    kind === "declared" &&
+    destinations.length > 0 && ["Declared name for ", joinItems(destinations.map(codeName), COLUMNS_MAX)]
+  );
+}
+
 /** @param {Json} row */
 function renderPersonalData(row) {
+  if (row.personal === "possible_pii") {
+    return [
+      badge("marked", "possible PII"),
+      " ",
+      joinItems(row.possible_pii_columns.map(codeName), COLUMNS_MAX),
+    ];
+  }
   const columns = row.personal === "replaced" ? row.replaced_columns : row.personal_columns;
   const label = badge(row.personal === "unmasked" ? "marked" : "other", row.personal);
-  const hasGuesses = row.details.some((/** @type {Json} */ detail) => detail.guessed.length);
+  const hasGuesses = row.possible_pii_columns.length > 0;
   return [
     row.personal === "none"
       ? "None recorded "
@@ -164,9 +195,9 @@ function renderPersonalData(row) {
   ];
 }
 
-/** @param {Json[]} rows */
-function downloadCsv(rows) {
-  const href = URL.createObjectURL(new Blob([formatCsv(rows)], { type: "text/csv" }));
+/** @type {(data: Json, rows: Json[]) => void} */
+function downloadCsv(data, rows) {
+  const href = URL.createObjectURL(new Blob([formatCsv(rows, data.unknown_periods)], { type: "text/csv" }));
   el("a", { href, download: "disclosures.csv" }).click();
   setTimeout(() => URL.revokeObjectURL(href), 60_000);
 }

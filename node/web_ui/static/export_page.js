@@ -4,6 +4,7 @@
 import { columnPathOf } from "./column_path.js";
 import { command } from "./commands.js";
 import { codeName, el, folded, table, time, visible } from "./dom.js";
+import { findRecipient, linkToRecipient, renderFeedState } from "./feeds.js";
 import { loadOverview, renderHeading, shortenAsset } from "./overview_data.js";
 import { foldedRow } from "./overview_tables.js";
 import { row } from "./sentence.js";
@@ -29,12 +30,21 @@ const STATUSES = {
   not_allowed: "Not allowed",
   absent: "Not present",
 };
+/** @type {Record<string, string>} */
+const UNDELIVERED = { failed: "Not delivered", unconfirmed: "May have been delivered" };
+/** The warnings under which the latest record still lists the stored columns correctly. */
+const RULE_WARNINGS = ["stricter_rules", "incomplete_list"];
+const REPLACEMENTS = ["masked", "pseudonymized", "generalized", "replaced"];
 /** @type {Record<string, [string, string]>} */
 const OUTCOMES = {
+  refused: ["refuse", "Run refused by a rule"],
   withheld: ["away", "Withheld"],
   unlisted: ["marked", "Withheld until reviewed"],
   unknown: ["away", "Unknown"],
   flagged: ["marked", "Needs review (PII)"],
+  masked: ["away", "Masked"],
+  pseudonymized: ["away", "Pseudonymized"],
+  generalized: ["away", "Generalized"],
   replaced: ["away", "Replaced"],
   kept_personal: ["marked", "Exported (PII)"],
   kept: ["counts", "Exported"],
@@ -52,16 +62,34 @@ const UNSEEN =
   "The step does not return a table, so it runs only if every input is a closed (allowlisted) export.";
 const HELP = [
   "Class includes what a column inherits from its sources.",
-  "Next run shows the strictest result of the policies' export settings. Other rules can restrict it further.",
+  "Next run shows the strictest result of the policies' export settings and, once the export has a version, of their Cedar rules.",
+  "It assumes the latest version's purpose and requester. An owner's rules can restrict a run further.",
   "A column that needs review blocks each run in which it is flagged as PII, and is otherwise exported.",
   "A source may be matched by name alone. Select a column to see the evidence.",
   "A record describes one write, so stored data may have different columns, especially in other partitions.",
 ];
 
-/** @type {(entry: Json) => unknown[]} */
-export function renderStatus(entry) {
+/** @type {(data: Json, asset: string) => Node[]} */
+function renderFeeds(data, asset) {
+  const feeds = data.feeds.filter((/** @type {Json} */ feed) => feed.asset === asset);
+  return feeds.map((/** @type {Json} */ feed) => {
+    const recipient = findRecipient(data, feed);
+    return el(
+      "span",
+      { class: "feed" },
+      renderFeedState(feed.state),
+      recipient && [" ", linkToRecipient(recipient)],
+    );
+  });
+}
+
+/** @type {(data: Json, entry: Json) => unknown[]} */
+export function renderStatus(data, entry) {
   /** @type {{ invalid: string[], warnings: Json[], inspection: Json, recorded: Json }} */
   const { invalid, warnings, inspection, recorded } = entry;
+  const hasRecipient = data.feeds.some(
+    (/** @type {Json} */ feed) => feed.asset === entry.asset && feed.recipient,
+  );
   const destination = recorded?.destination && ["Latest destination: ", codeName(recorded.destination)];
   const items = [
     ...invalid.map((state) => badge("refuse", INVALID[state])),
@@ -71,7 +99,9 @@ export function renderStatus(entry) {
     entry.review && badge("marked", "needs review"),
     entry.own_writes.length > 0 && badge("marked", "direct writes"),
     inspection && inspected(inspection.worst, inspection.partitions),
-    destination || (!inspection && !warnings.length && el("span", { class: "quiet" }, "not inspected")),
+    ...renderFeeds(data, entry.asset),
+    !hasRecipient &&
+      (destination || (!inspection && !warnings.length && el("span", { class: "quiet" }, "not inspected"))),
   ];
   return items.filter(Boolean).map((item) => [item, " "]);
 }
@@ -81,8 +111,14 @@ export async function exportPage(asset, reload) {
   const data = await loadOverview("", reload);
   const title = visible(shortenAsset(data, asset));
   const entry = data.exports.find((/** @type {Json} */ other) => other.asset === asset);
-  if (!entry)
-    return { title, data: {}, content: [renderHeading(title, data), "Your node lists no such export."] };
+  if (!entry) {
+    const feeds = renderFeeds(data, asset).map((feed) => el("p", {}, feed));
+    const why = el("a", { href: `#/why/${encodeURIComponent(asset)}` }, "View its runs");
+    const text = feeds.length
+      ? ["Your node has no version of this export. ", why]
+      : "Your node lists no such export.";
+    return { title, data: data.feeds, content: [renderHeading(title, data), feeds, el("p", {}, text)] };
+  }
   const partition = entry.recorded?.partition ?? "";
   /** @type {Json[]} */
   const columns = await get("/api/export", { name: asset, partition });
@@ -101,7 +137,7 @@ export async function exportPage(asset, reload) {
   const card = el(
     "section",
     { class: "card", id: "export" },
-    el("p", { id: "export-status" }, renderStatus(entry)),
+    el("p", { id: "export-status" }, renderStatus(data, entry)),
     recorded && el("p", { class: "quiet" }, recorded),
     entry.warnings.map(renderWarning),
     writes.length > 0 && el("p", {}, "The step's code appears to write or upload data directly: ", writes),
@@ -113,7 +149,11 @@ export async function exportPage(asset, reload) {
       el("p", {}, HELP.join(" "), " To check, run ", command("comity inspect ASSET"), "."),
     ),
   );
-  return { title, data: [entry, columns, data.as_of], content: [renderHeading(title, data, links), card] };
+  return {
+    title,
+    data: [entry, columns, data.feeds, data.as_of],
+    content: [renderHeading(title, data, links), card],
+  };
 }
 
 /** @type {(warning: Json, index: number) => Node} */
@@ -126,22 +166,42 @@ function renderWarning({ message, advice }, index) {
   );
 }
 
+/**
+ * Check whether the stored or delivered data may have values that the next run would withhold or replace.
+ * @type {(entry: Json, column: Json) => boolean}
+ */
+function mayBeStored(
+  { recorded, warnings, is_in_audit_mode: isInAuditMode },
+  { latest, next, was_sent: wasSent },
+) {
+  const isReplaced = REPLACEMENTS.includes(next);
+  if (!isReplaced && next !== "withheld" && next !== "unlisted") return false;
+  if (!warnings.length) return isInAuditMode;
+  const isRecordReliable = warnings.every((/** @type {Json} */ { code }) => RULE_WARNINGS.includes(code));
+  if (isInAuditMode || !isRecordReliable || !latest || latest.status === "unlisted" || recorded.partition)
+    return true;
+  if (recorded.delivery === "failed") return wasSent;
+  return latest.status === "stored" && !(isReplaced && latest.mask?.is_applied && latest.mask.label === next);
+}
+
 /** @type {(entry: Json, column: Json) => unknown[]} */
-function renderColumn({ asset, recorded, warnings, is_in_audit_mode: isInAuditMode }, column) {
+function renderColumn(entry, column) {
+  const { asset, recorded } = entry;
   const { name, latest, next, sources } = column;
   const classes = new Set([...(latest?.classes ?? []), ...(recorded?.classed[name] ?? [])]);
   if (column.is_personal) classes.add("personal");
   if (!classes.size && (column.is_flagged || recorded?.guessed.includes(name))) classes.add("possible PII");
-  const isUnconfirmed =
-    (warnings.length > 0 || isInAuditMode) && ["withheld", "unlisted", "replaced"].includes(next);
+  const undelivered = latest?.status === "stored" && UNDELIVERED[recorded?.delivery];
   const mask = latest?.mask && (latest.mask.is_applied ? latest.mask.label : "Mask required, not confirmed");
   return [
     recorded
       ? el("a", { href: columnPathOf(asset, name, recorded.partition) }, codeName(name))
       : codeName(name),
     [...classes].join(", ") || el("span", { class: "quiet" }, latest?.classes ? "None" : "Unknown"),
-    mask ? mask[0].toUpperCase() + mask.slice(1) : (STATUSES[latest?.status] ?? "Unknown"),
-    [badge(...OUTCOMES[next]), isUnconfirmed && [" ", badge("marked", "may be stored")]],
+    mask
+      ? [mask[0].toUpperCase() + mask.slice(1), undelivered && el("div", {}, undelivered)]
+      : undelivered || (STATUSES[latest?.status] ?? "Unknown"),
+    [badge(...OUTCOMES[next]), mayBeStored(entry, column) && [" ", badge("marked", "may be stored")]],
     next === "unknown"
       ? "Unknown"
       : column.decided_by.map((/** @type {Json} */ policy) => el("div", {}, renderPolicyName(policy))),

@@ -3,8 +3,10 @@
 
 import { el, replace, table, time, visible } from "./dom.js";
 import { renderStatus } from "./export_page.js";
+import { findRecipient, linkToExport } from "./feeds.js";
 import { loadOverview, renderHeading, shortenAsset } from "./overview_data.js";
-import { assetName, labeledColumns } from "./overview_tables.js";
+import { labeledColumns } from "./overview_tables.js";
+import { listExportColumns } from "./search.js";
 import { counted } from "./sentence.js";
 
 /** @import { Json } from "./overview_data.js" */
@@ -18,7 +20,7 @@ const position = { search: "", page: 0 };
 export async function exportsList(days, reload) {
   const data = await loadOverview(days, reload);
   const results = el("section", { class: "card" });
-  const label = "Find an export or column";
+  const label = "Find an export, column, or recipient";
   const search = el("input", {
     id: "export-search",
     type: "search",
@@ -43,8 +45,12 @@ export async function exportsList(days, reload) {
 function renderResults(data, draw) {
   if (!data.exports.length) return "Your node knows of no exports. An export appears once its step has run.";
   /** @type {Json[]} */
-  const matches = data.exports.filter((/** @type {Json} */ { asset, recorded }) => {
-    const text = visible([shortenAsset(data, asset), ...(recorded?.names ?? [])].join(" "));
+  const matches = data.exports.filter((/** @type {Json} */ entry) => {
+    const feeds = data.feeds.filter((/** @type {Json} */ feed) => feed.asset === entry.asset);
+    const recipients = feeds.map((/** @type {Json} */ feed) => findRecipient(data, feed)?.name);
+    const text = visible(
+      [shortenAsset(data, entry.asset), ...listExportColumns(entry), ...recipients].join(" "),
+    );
     return text.toLowerCase().includes(position.search.trim().toLowerCase());
   });
   const pages = Math.max(1, Math.ceil(matches.length / PAGE_ROWS));
@@ -64,10 +70,10 @@ function renderResults(data, draw) {
   const rows = matches
     .slice(page * PAGE_ROWS, (page + 1) * PAGE_ROWS)
     .map((entry) => [
-      el("a", { href: `#/export/${encodeURIComponent(entry.asset)}` }, assetName(data, entry.asset)),
+      linkToExport(data, entry.asset),
       entry.recorded?.columns || "Unknown",
       entry.recorded?.columns ? labeledColumns(entry.asset, { ...entry.recorded, names: [] }) : "Unknown",
-      renderStatus(entry),
+      renderStatus(data, entry),
       entry.recorded ? time(entry.recorded.at) : "No record",
     ]);
   const omitted = data.exports_count - data.exports.length;

@@ -3,6 +3,7 @@
 
 import { describeBasis, linkToDisclosures, nameRecipient, PERSONAL } from "./disclosure_rows.js";
 import { el, list, shape, visible } from "./dom.js";
+import { renderUnknownPeriods } from "./feeds.js";
 import { shortenAsset } from "./overview_data.js";
 import { counted } from "./sentence.js";
 
@@ -11,7 +12,9 @@ import { counted } from "./sentence.js";
 const FLOWS_MAX = 6;
 const WIDTH = 640;
 const LANE_HEIGHT = 54;
-const BOX = { width: 164, height: 34 };
+/** The number of characters that fit on one of a box's two lines. */
+const LINE_CHARS = 19;
+const BOX = { width: 164, height: 42 };
 /** Each flow has its own lane between the boxes, so that no line passes through another flow's label. */
 const LANE = { left: 214, right: 426 };
 
@@ -55,9 +58,31 @@ function placeBoxes(flows, getName) {
   return Object.fromEntries(names.map((name, index) => [name, (index + 0.5) * spacing]));
 }
 
+/**
+ * Fit a name on two lines. Similar destinations differ at the end, so a long name loses its middle.
+ * @param {string} text
+ */
+function splitLabel(text) {
+  const chars = [...text];
+  if (chars.length <= LINE_CHARS) return [text];
+  if (chars.length > 2 * LINE_CHARS) {
+    return [`${chars.slice(0, LINE_CHARS - 1).join("")}\u2026`, chars.slice(-LINE_CHARS).join("")];
+  }
+  const boundary = chars.slice(0, LINE_CHARS).findLastIndex((char) => " /_".includes(char)) + 1;
+  const cut = chars.length - boundary <= LINE_CHARS ? boundary : LINE_CHARS;
+  return [chars.slice(0, cut).join(""), chars.slice(cut).join("")];
+}
+
+/** @type {(days: number, flow: Json) => string} */
+function linkToFlowRecipient(days, flow) {
+  if (flow.recipient_key) return `#/recipient/${encodeURIComponent(flow.recipient_key)}`;
+  return linkToDisclosures({ days, recipient: nameRecipient(flow) });
+}
+
 /** @type {(x: number, y: number, text: string, href: string) => Node} */
 function drawBox(x, y, text, href) {
-  const link = el("a", { class: "box", href, title: visible(text) }, el("bdi", {}, text));
+  const lines = splitLabel(visible(text)).map((line) => el("span", {}, el("bdi", {}, line)));
+  const link = el("a", { class: "box", href, title: visible(text), "aria-label": visible(text) }, lines);
   return shape("foreignObject", { x, y: y - BOX.height / 2, ...BOX }, link);
 }
 
@@ -90,7 +115,8 @@ function drawDiagram(data, flows) {
     boxes.push(drawBox(0, y, shortenAsset(data, asset), linkToDisclosures({ days, asset })));
   }
   for (const [recipient, y] of Object.entries(recipients)) {
-    boxes.push(drawBox(WIDTH - BOX.width, y, recipient, linkToDisclosures({ days, recipient })));
+    const flow = flows.find((each) => nameRecipient(each) === recipient);
+    boxes.push(drawBox(WIDTH - BOX.width, y, recipient, linkToFlowRecipient(days, flow)));
   }
   const viewBox = `0 0 ${WIDTH} ${flows.length * LANE_HEIGHT}`;
   return shape("svg", { viewBox, role: "group", "aria-label": "Assets and their recipients" }, lines, boxes);
@@ -121,6 +147,7 @@ export function renderFlows(data) {
       ? drawDiagram(data, flows)
       : el("p", {}, "Your node has no record of data leaving in this period."),
     list(descriptions),
+    renderUnknownPeriods(data),
     el("p", {}, omitted > 0 && `${counted(omitted, "more flow is", "more flows are")} not shown. `, link),
     data.unenforced.length > 0 &&
       el("p", { class: "problem" }, "Exports written in audit mode are missing here."),

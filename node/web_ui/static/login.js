@@ -6,6 +6,8 @@ import { enter, post, Problem } from "./server.js";
 const TRIP = "comity login";
 const ASIDE = "comity unfinished";
 const RENEW = "comity renew until";
+const BOOKMARK = "comity bookmark";
+const BOOKMARK_MS = 3_600_000; // long enough to get a sign-in link from the operator
 const ATTEMPTS_MAX = 20; // while the node is busy with other logins
 const AGAIN_MS = 500;
 
@@ -52,6 +54,18 @@ export async function comeBack() {
   const form = { ticket: trip.ticket, state: said.get("state") ?? "", code: said.get("code") };
   const seconds = await patiently(() => enter(form, "/api/login/finish"));
   localStorage.setItem(RENEW, trip.until || Date.now() + seconds * 1000);
+}
+
+/** Remember the address that was opened without a session, because a sign-in link has its own. */
+export function saveBookmark() {
+  if (location.hash.startsWith("#/")) localStorage.setItem(BOOKMARK, JSON.stringify({ view: location.hash, until: Date.now() + BOOKMARK_MS }));
+}
+
+/** Return and forget the fragment that `saveBookmark` saved recently, or return an empty string. */
+export function takeBookmark() {
+  const saved = JSON.parse(localStorage.getItem(BOOKMARK));
+  localStorage.removeItem(BOOKMARK);
+  return saved && Date.now() < saved.until ? saved.view : "";
 }
 
 /** Keep a half-made answer while the page is loaded again. */

@@ -2,10 +2,12 @@
 // The Overview page: a few totals, a diagram of where data went, and what needs attention.
 
 import { listAttentionItems, listHealthProblems, listTroubledExports, renderAttention } from "./attention.js";
+import { command } from "./commands.js";
 import { linkToDisclosures } from "./disclosure_rows.js";
-import { el } from "./dom.js";
+import { el, list } from "./dom.js";
 import { renderFlows } from "./flow_diagram.js";
 import { loadOverview, renderHeading, renderPeriod } from "./overview_data.js";
+import { renderSearch } from "./search.js";
 import { counted } from "./sentence.js";
 import { waitingFor } from "./waiting.js";
 
@@ -18,39 +20,40 @@ export async function overviewPage(key, days, reload, navigate) {
   const attention = renderAttention(data, listAttentionItems(data, waits));
   const questions = [
     el("a", { href: linkToDisclosures({ days: data.days }) }, "Who received what, and who allowed it?"),
+    data.recipients.length > 0 && el("a", { href: "#/recipients" }, "Did each file arrive?"),
     el("a", { href: `#/exports/${data.days}` }, "Which exports exist, and what is in them?"),
     el("a", { href: `#/assets/${data.days}` }, "Where does a column come from?"),
   ];
+  const isEmpty =
+    !data.assets_count && !data.exports_count && !data.disclosures_count && !data.unknown_periods.length;
   return {
     title: "Overview",
     count: waits.count,
     data: { data, waits: { ...waits.said, now: 0 } },
     content: [
-      renderHeading("Overview", data, renderSearch(), period),
+      renderHeading("Overview", data, renderSearch(data), period),
       el("div", { class: "totals" }, renderTotals(data)),
-      el("div", { class: "panels" }, renderFlows(data), attention),
+      el("div", { class: "panels" }, isEmpty ? renderFirstSteps() : renderFlows(data), attention),
       el("p", { class: "actions questions" }, questions),
     ],
   };
 }
 
-function renderSearch() {
-  const label = "Find an asset, asset.column, or run";
-  const input = el("input", {
-    id: "find",
-    type: "search",
-    required: true,
-    placeholder: label,
-    "aria-label": label,
-  });
-  // An update replaces the page, so keep what the reader has typed.
-  input.value = /** @type {HTMLInputElement | null} */ (document.getElementById("find"))?.value ?? "";
-  /** @param {Event} event */
-  const submit = (event) => {
-    event.preventDefault();
-    location.hash = `#/why/${encodeURIComponent(input.value.trim())}`;
-  };
-  return el("form", { role: "search", on: { submit } }, input);
+/** Tell the reader of a node without records how to get the first one. */
+function renderFirstSteps() {
+  const steps = [
+    ["To send a file or a table under your policy, run ", command("comity export --help"), "."],
+    ["To govern a dbt project, run ", command("comity dbt build"), " instead of dbt build."],
+    ["To check the node and its connection to your pipelines, run ", command("comity node doctor"), "."],
+  ];
+  const text = "Assets, exports, and recipients appear here after the first governed run.";
+  return el(
+    "section",
+    { class: "card", id: "first-steps" },
+    el("h2", {}, "No runs yet"),
+    el("p", {}, text),
+    list(steps),
+  );
 }
 
 /** @param {Json} data */
@@ -78,25 +81,38 @@ function renderTotals(data) {
 function renderRecipientTotal(data) {
   /** @type {Json[]} */
   const rows = data.disclosures.filter((/** @type {Json} */ row) => row.personal !== "none");
-  const known = rows.filter((row) => row.recipient && row.is_confirmed && row.personal !== "unknown");
-  const count = countRecipients(known);
-  const unmasked = countRecipients(known.filter((row) => row.personal === "unmasked"));
-  const isPartial = data.unenforced.length > 0 || data.disclosures_count > data.disclosures.length;
-  const mayBeMore = isPartial || known.length < rows.length || known.some((row) => row.recipient === "*");
-  const value = mayBeMore ? (count ? `${count} or more` : "Unknown") : count;
-  const note = count ? `${unmasked}${mayBeMore ? " or more" : ""} unmasked` : "None recorded by name";
+  const named = rows.filter((row) => row.recipient && row.recipient !== "*" && row.personal !== "unknown");
+  const known = named.filter((row) => row.is_confirmed);
+  const names = collectNames(known);
+  const isPartial =
+    data.unenforced.length > 0 ||
+    data.unknown_periods.length > 0 ||
+    data.disclosures_count > data.disclosures.length;
+  const mayBeMore = isPartial || rows.some((row) => !names.has(row.recipient) && !isCoveredByCopies(row));
+  const value = mayBeMore ? (names.size ? `${names.size} or more` : "Unknown") : names.size;
+  /** @type {[number, string][]} */
+  const counts = [
+    [collectNames(known.filter((row) => row.personal === "unmasked")).size, "unmasked"],
+    [collectNames(known.filter((row) => row.personal === "possible_pii")).size, "with possible PII"],
+    [collectNames(named).size - names.size, "unconfirmed"],
+  ];
+  const notes = counts.filter(([count]) => count > 0).map((parts) => parts.join(" "));
+  const note = notes.join(", ") || (names.size ? "None recorded unmasked" : "None recorded by name");
   const address = linkToDisclosures({ days: data.days, personal: "possible" });
   return renderTotal("recipients", address, "Recipients of personal data", value, note);
 }
 
+/** @type {(rows: Json[]) => Set<string>} */
+function collectNames(rows) {
+  return new Set(rows.map((row) => row.recipient));
+}
+
 /**
- * Count a destination only if its export has no declared recipient, because both stand for the same party.
- * @param {Json[]} rows
+ * Check whether a row only records the writing of an export, whose copies to partners have their own rows.
+ * @param {Json} row
  */
-function countRecipients(rows) {
-  const declared = new Set(rows.filter((row) => row.recipient_kind === "declared").map((row) => row.asset));
-  const distinct = rows.filter((row) => row.recipient_kind !== "destination" || !declared.has(row.asset));
-  return new Set(distinct.map((row) => row.recipient)).size;
+function isCoveredByCopies(row) {
+  return !row.recipient && row.details.every((/** @type {Json} */ detail) => detail.is_copied);
 }
 
 /** @type {(name: string, href: string, label: string, value: string | number, note: string) => Node} */

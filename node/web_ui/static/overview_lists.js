@@ -30,7 +30,7 @@ export async function assetsPage(days, reload) {
   const cells = data.assets.map((/** @type {Json} */ entry) => [
     assetLink(data, entry.asset),
     entry.classes.join(", ") || "none",
-    labeledColumns(`asset-${entry.asset}`, entry, columnLink(entry.asset, entry.partition)),
+    labeledColumns(`asset-${entry.asset}`, { ...entry, names: [] }, columnLink(entry.asset, entry.partition)),
     storedData(entry),
   ]);
   const classes = data.classes.map((/** @type {[string, number]} */ [name, count]) => [

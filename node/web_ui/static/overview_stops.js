@@ -1,6 +1,7 @@
 // The overview's answer to whether anything was refused, was blocked, or failed.
 
 import { codeName, el, folded, list, time } from "./dom.js";
+import { linkToRecipient } from "./feeds.js";
 import { OPEN_MAX, assetName, foldedRow, rows } from "./overview_tables.js";
 import { counted, made } from "./sentence.js";
 import { withCode } from "./stored.js";
@@ -12,6 +13,8 @@ const STAGES = {
   wait: "before a decision, and gave up waiting",
   step: "after the vote, according to the step's own report",
   copy: "from being copied to a partner, after it was written",
+  unsent: "and the file was not delivered",
+  unconfirmed: "during the upload, so the file may have arrived",
   unlisted: "on days with too many different stops to list",
 };
 
@@ -36,10 +39,12 @@ export function stopsSection(data) {
   );
 }
 
-function outputs(data, { assets, asset_count: count, intent, run, realm }, key) {
-  const links = assets.map((asset) => el("a", { href: `#/why/${encodeURIComponent(intent || run || asset)}` }, assetName(data, asset)));
+function outputs(data, { assets, asset_count: count, intent, run, realm, stage, recipient }, key) {
+  const isAttempt = stage === "unsent" || stage === "unconfirmed";
+  const links = assets.map((asset) => el("a", { href: `#/why/${encodeURIComponent(isAttempt ? asset : intent || run || asset)}` }, assetName(data, asset)));
   return [
     links.length ? foldedRow(key, links) : "not listed",
+    recipient && el("div", {}, "to ", linkToRecipient(recipient)),
     count > assets.length && el("div", { class: "quiet" }, `${count - assets.length} more not shown`),
     realm && realm !== "production" && el("div", { class: "quiet" }, "in ", codeName(realm)),
   ];

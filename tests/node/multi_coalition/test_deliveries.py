@@ -25,6 +25,7 @@ from comity.node.client.delivery_schemas import (
 from comity.node.client.export_schemas import ReturnedColumns
 from comity.node.client.lease_schemas import LeaseConflict, LeaseRequest
 from comity.node.derived_state.gap_descriptions import EXPORT_AGAIN_ADVICE
+from comity.node.derived_state.locations import get_directory
 from comity.node.maintenance.pruning_plan import VALID_VERSIONS_RETAINED
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.store.history import open_history
@@ -384,7 +385,7 @@ def test_delivery_is_one_disclosure_across_coalitions(study_harness):
     for _ in range(2):
         north.bridge.confirm_delivery(record_export(north))
     assert list_disclosures(north, "recipient", "recipient_kind", "how", "basis", "times") == [
-        (ROUTE.destination, "destination", ["delivery"], "observed", 2)
+        (get_directory(ROUTE.destination), "destination", ["delivery"], "observed", 2)
     ]
     (delivery,) = north.comity("uses", "released", "--coalition", "study")["deliveries"]
     assert (delivery["to"], delivery["versions"], delivery["basis"]) == (ROUTE.destination, 2, "observed")
@@ -407,15 +408,14 @@ def test_only_exports_and_reported_uploads_are_disclosures_even_after_pruning(st
     named_asset = f"{NORTH}/named"
     unnamed = f"{NORTH}/unnamed"
     assert list_disclosures(north, *fields) == [
-        ("", unnamed, "observed", False),
-        ("Mailer", named_asset, "declared", False),
+        ("Mailer", named_asset, "observed", False),
+        (get_directory(ROUTE.destination), unnamed, "observed", False),
     ]
     for request in requests:
         north.bridge.confirm_delivery(request)
     expected = [
-        ("Mailer", named_asset, "declared", True),
-        (ROUTE.destination, named_asset, "observed", True),
-        (ROUTE.destination, unnamed, "observed", True),
+        ("Mailer", named_asset, "observed", True),
+        (get_directory(ROUTE.destination), unnamed, "observed", True),
     ]
     assert list_disclosures(north, *fields) == expected
     assert [row["intent"] for row in north.comity("intent", "list") if not row["has_started"]] == [

@@ -18,7 +18,8 @@ from study_coalitions import (
 from web_ui_actions import enable_web_ui, navigate_to
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
-ROUTE = ExportRoute("/data/<img src=x>.csv", "s3://outbound/<img src=y>/" + "k" * 1_000)
+DIRECTORY = "s3://outbound/<img src=y>/"
+ROUTE = ExportRoute("/data/<img src=x>.csv", DIRECTORY + "k" * 1_000)
 
 
 @pytest.fixture
@@ -61,7 +62,7 @@ async def test_route_is_shown_from_the_request_to_the_delivery(north, browser_se
         assert find_accessibility_violations(page) == []
 
         navigate_to(page, "Disclosures")
-        page.locator(".disclosure", has_text=ROUTE.destination).locator("a").click()
-        page.locator("#deliveries", has_text=ROUTE.destination).wait_for()
+        page.locator(".disclosure", has_text=DIRECTORY).locator("a").click()
+        page.locator("#deliveries", has_text=DIRECTORY).wait_for()
 
     await browser_session.run_in_first_tab(visit)

@@ -141,20 +141,20 @@ async def test_forward_is_drawn_first_and_found_by_our_own_asset(exporter, brows
     await browser_session.run_in_first_tab(visit)
 
 
-async def test_destination_and_declared_recipient_of_one_export_count_once(exporter, browser_session):
+async def test_recipients_are_counted_by_name_and_all_partners_is_no_name(exporter, browser_session):
     north, _ = exporter
 
     def add_deliveries(route):
         data = route.fetch(headers=route.request.all_headers()).json()
         declared = next(row for row in data["disclosures"] if row["recipient"]) | {"personal": "unmasked"}
-        delivery = declared | {"recipient": "s3://a/b", "recipient_kind": "destination", "how": ["delivery"]}
-        other = delivery | {"recipient": "s3://c/d", "asset": f"{NORTH}/other"}
-        route.fulfill(json=data | {"disclosures": [declared, delivery, other], "disclosures_count": 3})
+        other = declared | {"asset": f"{NORTH}/other"}
+        copies = [declared | {"recipient": name, "recipient_kind": "partner"} for name in ("a.example", "*")]
+        route.fulfill(json=data | {"disclosures": [declared, other, *copies], "disclosures_count": 4})
 
     def visit(page):
         page.route("**/api/overview*", add_deliveries)
         open_overview(page, north)
-        assert page.inner_text("#total-recipients b") == "2"
+        assert page.inner_text("#total-recipients b") == "2 or more"
 
     await browser_session.run_in_first_tab(visit)
 

@@ -56,7 +56,7 @@ async def test_strictest_policy_decides_each_column(north, browser_session):
         assert {row[0]: row[2:5] for row in rows} == {
             "ward": ["Exported", "Exported", "Your policy\nShared policy study"],
             "price": ["Withheld", "Withheld", "Shared policy study"],
-            "code": ["Pseudonymized", "Replaced", "Your policy"],
+            "code": ["Pseudonymized", "Pseudonymized", "Your policy"],
             "notes": ["Withheld", "Withheld until reviewed", "Your policy"],
         }
         assert find_accessibility_violations(page, (*PHONE_SCREENS, (1280, "light"))) == []
