@@ -24,8 +24,16 @@ from comity.node.audit.headline import (
     list_witness_notes,
 )
 from comity.node.audit.log_verdict import LogVerdict
+from comity.node.audit.recipient_counts import RecipientTally
 from comity.node.audit.row_counts import DEFAULT_GROUPINGS, DELIVERY_GROUPING, RowTally
-from comity.node.audit.rows import DELIVERY_OUTCOME, OUTCOMES, STATUSES, ReportRow, format_truncated_list
+from comity.node.audit.rows import (
+    DELIVERY_OUTCOME,
+    OUTCOMES,
+    STATUSES,
+    UPLOAD_OUTCOMES,
+    ReportRow,
+    format_truncated_list,
+)
 from comity.node.audit.statement import ReportStatement
 from comity.node.audit.templates import Requirement
 from comity.node.audit.unicode_escapes import escape_invisible_characters
@@ -114,7 +122,7 @@ def render_html_report(audit: ReportStatement, tally: RowTally, verdict: LogVerd
         *_render_summary(audit, verdict, headline),
         "</header>",
         *_render_reasons_and_findings(audit, verdict, headline),
-        *_render_totals(audit, tally),
+        *_render_totals(audit, tally, verdict),
         *_render_template_requirements(tally),
         *_render_log_sections(audit, verdict),
         *_render_policies(audit, tally),
@@ -179,13 +187,15 @@ def _render_log_sections(audit: ReportStatement, verdict: LogVerdict) -> Iterato
     yield _render_list(describe_log_evidence(audit, verdict))
 
 
-def _render_totals(audit: ReportStatement, tally: RowTally) -> Iterator[str]:
+def _render_totals(audit: ReportStatement, tally: RowTally, verdict: LogVerdict) -> Iterator[str]:
     wording = audit.wording
     yield f"<h2>{wording('page.totals')}</h2>"
     if tally.has_statuses:
         yield f"<p>{wording('totals.scope')}</p>"
     if not tally.rows:
         yield f"<p>{wording('page.no_rows')}</p>"
+        if tally.recipients is not None:
+            yield from _render_uploads(audit, tally.recipients, verdict)
         return
     yield f"<p>{wording('page.totals_intro', copies=audit.totals.get('copied', 0))}</p>"
     yield from _render_status_totals(tally) if tally.has_statuses else _render_outcome_totals(audit, tally)
@@ -199,7 +209,9 @@ def _render_totals(audit: ReportStatement, tally: RowTally) -> Iterator[str]:
     if tally.unconfirmed_deliveries:
         notice = wording("delivery.unconfirmed_rows", count=tally.unconfirmed_deliveries)
         yield f'<p class="verdict open">{notice}</p>'
-    if DELIVERY_OUTCOME in audit.totals:
+    if tally.recipients is not None:
+        yield from _render_uploads(audit, tally.recipients, verdict)
+    elif DELIVERY_OUTCOME in audit.totals:
         yield _render_section(wording("delivery.heading"), wording("delivery.intro"))
         yield _render_count_table(tally, DELIVERY_GROUPING)
     if out_of_date := tally.out_of_date.build_table():
@@ -212,6 +224,31 @@ def _render_totals(audit: ReportStatement, tally: RowTally) -> Iterator[str]:
     yield from _render_chart(tally)
     yield f"<h2>{wording('page.requesters')}</h2>"
     yield from (_render_count_table(tally, total) for total in DEFAULT_GROUPINGS)
+
+
+def _render_uploads(audit: ReportStatement, recipients: RecipientTally, verdict: LogVerdict) -> Iterator[str]:
+    """Yield the uploads of `comity export` by recipient, and the periods whose uploads a restore has lost."""
+    wording = audit.wording
+    uploads = recipients.count_uploads()
+    restores = [
+        restore
+        for restore in verdict.signed_restores
+        if audit.question.since <= restore.restored and restore.backup < audit.question.before
+    ]
+    if uploads or restores:
+        yield _render_section(wording("upload.heading"), wording("upload.intro"))
+    for restore in restores:
+        start = _render_time(format_utc_timestamp(restore.backup))
+        end = _render_time(format_utc_timestamp(restore.restored))
+        yield f'<p class="verdict open">{wording("upload.unknown", start=start, end=end)}</p>'
+    if uploads:
+        yield f"<p>{wording('upload.recipients', count=recipients.count_recipients())}</p>"
+        headings = [wording(f"upload_heading.{name}") for name in ("recipient", *UPLOAD_OUTCOMES)]
+        lines = (
+            (_escape(name), *(f"{counts[outcome]:,}" for outcome in UPLOAD_OUTCOMES))
+            for name, counts in uploads.items()
+        )
+        yield _render_table(headings, lines)
 
 
 def _render_outcome_totals(audit: ReportStatement, tally: RowTally) -> Iterator[str]:

@@ -24,7 +24,9 @@ from comity.node.audit.row_keys import is_key_delivery
 from comity.node.audit.row_sources import WRITER_ONLY_CLAIMS, is_approval_or_decline, is_copy_observation
 from comity.node.audit.rows import STATUS_FORMAT, ReportRow
 from comity.node.audit.statement import ReportStatement
-from comity.node.store.history import HeaderSummary, build_stored_record
+from comity.node.store.history import HeaderSummary, StoredRecord, build_stored_record
+from comity.protocol.bodies.deliveries import DELIVERY_CLAIM
+from comity.protocol.bodies.delivery_attempts import FAILURE_CLAIM, START_CLAIM
 from comity.protocol.bodies.stops import STOP_CLAIM, parse_stop
 from comity.protocol.serialization.toml_values import format_utc_timestamp
 
@@ -32,9 +34,16 @@ _TABLES: Final = """
 CREATE TABLE shown (id PRIMARY KEY) WITHOUT ROWID;
 CREATE TABLE unlogged (id PRIMARY KEY) WITHOUT ROWID;
 CREATE TABLE permits (id PRIMARY KEY, authority) WITHOUT ROWID;
+CREATE TABLE starts (version, digest, PRIMARY KEY (version, digest)) WITHOUT ROWID;
+CREATE TABLE endings (version, digest, PRIMARY KEY (version, digest)) WITHOUT ROWID;
 CREATE TABLE absent (id PRIMARY KEY, intent, at, what);
 CREATE INDEX absent_permits ON absent (intent);
 """
+_COUNT_OPEN_STARTS: Final = """
+SELECT count(*) FROM starts WHERE NOT EXISTS (
+    SELECT 1 FROM endings WHERE version = starts.version AND digest IN (starts.digest, x'')
+)"""
+"""Counts the uploads that have no row and no ending. A delivery has an empty digest, because it ends every start."""
 
 
 def check_for_missing_rows(
@@ -69,6 +78,7 @@ def check_for_missing_rows(
         for (description,) in database.execute("SELECT what FROM absent"):
             verdict.coverage.add_finding(audit.wording("finding.no_row", record=description))
         (unlogged,) = database.execute("SELECT count(*) FROM unlogged").fetchone()
+        finder.without_version += database.execute(_COUNT_OPEN_STARTS).fetchone()[0]
     if finder.without_version:
         verdict.gaps.append(audit.wording("doubt.without_version", count=finder.without_version))
     if finder.without_permit:
@@ -148,10 +158,23 @@ class _MissingRowFinder:
         elif not is_copy_observation(observation, self._audit.member, self._audit.v):
             return
         elif observation.body.claim in WRITER_ONLY_CLAIMS:
-            # An honest node has no row for these observations if it has pruned the version that they refer to.
-            self.without_version += not self._has_row(record.hex())
+            self._check_writer_claim(observation)
         else:
             self._require_row(record.hex(), description)
+
+    def _check_writer_claim(self, observation: StoredRecord) -> None:
+        claim = observation.body.claim
+        version = observation.header.subject[0]
+        digest = b"" if claim == DELIVERY_CLAIM else observation.body.shown or b""
+        if claim in (DELIVERY_CLAIM, FAILURE_CLAIM):
+            self._execute("INSERT OR IGNORE INTO endings VALUES (?, ?)", (version, digest))
+        if self._has_row(observation.id.hex()):
+            return
+        if claim == START_CLAIM:
+            self._execute("INSERT OR IGNORE INTO starts VALUES (?, ?)", (version, digest))
+        else:
+            # An honest node has no row for these observations if it has pruned the version that they refer to.
+            self.without_version += 1
 
     def _check_stop(self, record: bytes, header: HeaderSummary, description: str) -> None:
         permit = self._execute("SELECT authority FROM permits WHERE id = ?", header.subject).fetchone()

@@ -7,15 +7,18 @@ from typing import Final
 
 from comity.node.audit.csv_escaping import format_csv_cell
 from comity.node.audit.out_of_date_versions import OutOfDateVersions
+from comity.node.audit.recipient_counts import RecipientTally, format_recipient_cell
 from comity.node.audit.row_filter import ReportQuery
 from comity.node.audit.rows import (
     DELIVERY_NOT_CONFIRMED,
     DELIVERY_OUTCOME,
     OUTCOMES,
+    RECIPIENTS_FORMAT,
     RETURNED_COLUMNS_FORMAT,
     SERVED_STATUS,
     STATUS_FORMAT,
     STATUSES,
+    UPLOAD_OUTCOMES,
     ReportRow,
 )
 from comity.node.audit.templates import Requirement, load_templates
@@ -57,6 +60,7 @@ class RowTally:
         self._query = query
         self._period = (format_utc_timestamp(query.since), format_utc_timestamp(query.before))
         self.out_of_date = OutOfDateVersions(self.wording)
+        self.recipients = RecipientTally(self.wording) if format_version >= RECIPIENTS_FORMAT else None
         self._display_candidates: dict[bool, list[ReportRow]] = {True: [], False: []}
 
     def add_row(self, row: ReportRow) -> None:
@@ -68,6 +72,8 @@ class RowTally:
         self.by_outcome_and_status[row.outcome, row.status] += 1
         self.epochs.add(row.epoch)
         self.out_of_date.add_row(row)
+        if self.recipients is not None:
+            self.recipients.add_row(row)
         for (by, outcomes), counts in self.groups.items():
             if "classes_left" in by and not row.classes_left:
                 continue
@@ -88,6 +94,8 @@ class RowTally:
     def _get_group_value(self, row: ReportRow, name: str) -> str:
         if name == "status":
             return row.status or self.wording("totals.no_status")
+        if name == "recipient" and row.outcome in UPLOAD_OUTCOMES and self.recipients is not None:
+            return format_recipient_cell(row, self.wording)
         if name in ("recipient", "destination") and row.outcome == DELIVERY_OUTCOME:
             destination = row.destination or self.wording("delivery.unavailable")
             return self.wording("delivery.destination_cell", destination=destination)

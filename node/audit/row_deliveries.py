@@ -1,4 +1,4 @@
-"""Adds an export job's reports of its uploads to audit report rows.
+"""Adds an export job's reported, unconfirmed, and failed uploads to audit report rows.
 
 The signed record of a delivery has only a salted digest. A report discloses the digest's inputs in the columns of the
 delivery's row, so that a verifier can recompute it.
@@ -11,10 +11,11 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 
-from comity.node.audit.rows import DELIVERY_NOT_CONFIRMED, ReportRow
+from comity.node.audit.rows import DELIVERY_NOT_CONFIRMED, DELIVERY_OUTCOME, UPLOAD_OUTCOMES, ReportRow
 from comity.node.audit.wording import Wording
 from comity.node.store.history import StoredRecord
 from comity.protocol.bodies.deliveries import Delivery
+from comity.protocol.bodies.delivery_attempts import DeliveryAttempt, has_only_failures
 from comity.protocol.errors import LocalProtocolError
 from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.toml_values import format_utc_timestamp
@@ -35,16 +36,43 @@ def set_delivery_fields(row: ReportRow, delivery: Delivery | None, wording: Word
         sha256=row.uploaded_sha256,
         size=row.uploaded_bytes,
     )
+    _add_recipient(row, delivery, wording)
+
+
+def set_attempt_fields(row: ReportRow, attempt: DeliveryAttempt | None, wording: Wording) -> None:
+    """Fill in the row of an unconfirmed or failed upload. `attempt` is `None` if its details are unavailable."""
+    row.own_word = wording(f"upload_source.{row.outcome}", member=row.member)
+    if attempt is None:
+        row.text = wording("upload.no_details")
+        return
+    row.destination = attempt.destination
+    row.delivery_salt = attempt.salt.hex()
+    row.text = wording("upload.destination", destination=json.dumps(row.destination, ensure_ascii=False))
+    _add_recipient(row, attempt, wording)
+
+
+def _add_recipient(row: ReportRow, details: Delivery | DeliveryAttempt, wording: Wording) -> None:
+    # Format 9 has no phrase for a recipient, and no node signed one while it wrote that format.
+    if details.recipient and "upload" in wording.sections:
+        row.recipient_key = details.recipient
+        row.recipient_name = details.recipient_name
+        recipient = wording("upload.recipient", name=details.recipient_name, key=details.recipient)
+        row.text = f"{recipient} {row.text}"
 
 
 def encode_delivery_details(row: ReportRow) -> bytes:
     """Encode the details that a row discloses. The result is empty if they are absent or malformed."""
-    if row.uploaded_bytes is None:
+    if row.outcome not in UPLOAD_OUTCOMES:
         return b""
+    recipient = (row.recipient_key, row.recipient_name)
     try:
         salt = bytes.fromhex(row.delivery_salt)
+        if row.outcome != DELIVERY_OUTCOME:
+            return encode(DeliveryAttempt(salt, row.destination, *recipient))
+        if row.uploaded_bytes is None:
+            return b""
         digest = bytes.fromhex(row.uploaded_sha256)
-        return encode(Delivery(salt, row.destination, digest, row.uploaded_bytes))
+        return encode(Delivery(salt, row.destination, digest, row.uploaded_bytes, *recipient))
     except (ValueError, LocalProtocolError):
         return b""
 
@@ -53,10 +81,20 @@ def set_delivery_status(
     row: ReportRow,
     versions: Sequence[StoredRecord],
     deliveries: Mapping[bytes, Sequence[StoredRecord]],
+    attempts: Mapping[bytes, Sequence[StoredRecord]],
     wording: Wording,
 ) -> str:
     """Set `delivery` in a decision row that has versions from `comity export`, and return a sentence for its text."""
-    if missing := sum(not deliveries.get(version.id) for version in versions):
+    missing = sum(not deliveries.get(version.id) for version in versions)
+    failed = sum(has_only_failures([each.body for each in attempts.get(v.id, ())]) for v in versions)
+    if missing == failed == len(versions):
+        row.delivery = "failed"
+        row.classes_left = ()
+        row.own_word = (
+            f"{row.own_word} {wording('upload_source.delivery_failed', member=row.member)}".lstrip()
+        )
+        return wording("upload.failed")
+    if missing:
         row.delivery = DELIVERY_NOT_CONFIRMED
         row.own_word = f"{row.own_word} {wording('delivery.no_record')}".lstrip()
         return wording("delivery.not_confirmed", count=missing)

@@ -7,7 +7,7 @@ other records that rows need include votes, approvals, declines, stops, and asse
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 
 from comity.attestation.evaluation.approvals import DECLINED
 from comity.attestation.state_machines.deletions import DELETED
@@ -21,14 +21,16 @@ from comity.node.audit.adverse_records import ADVERSE_RECORD_KINDS, RelatedRecor
 from comity.node.audit.past_governance import GovernanceHistory, RecordFinder
 from comity.node.audit.row_grants import is_own_grant
 from comity.node.audit.row_keys import collect_key_records, is_key_delivery
-from comity.node.audit.rows import DELIVERY_FORMAT
+from comity.node.audit.rows import DELIVERY_FORMAT, RECIPIENTS_FORMAT
 from comity.node.audit.rows_from_records import COPY_EVENT_OUTCOMES, RowSource, get_observed_version_id
 from comity.node.client.result_preview_schemas import PREVIEW_CLAIM
 from comity.node.store.history import HeaderSummary, HistoryReader, StoredRecord
 from comity.protocol.bodies.deliveries import DELIVERY_CLAIM, is_delivery_observation
+from comity.protocol.bodies.delivery_attempts import ATTEMPT_CLAIMS, FAILURE_CLAIM, START_CLAIM
 from comity.protocol.bodies.execution import MaterializationRecord, VoteRequest
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.bodies.recipient_changes import RECIPIENT_CLAIM
+from comity.protocol.bodies.recipient_entries import RECIPIENT_ENTRY_CLAIM
 from comity.protocol.bodies.stops import read_stop
 from comity.protocol.bodies.workloads import select_workload_observations
 from comity.protocol.limits import VOTE_REQUEST_AGE_S_MAX
@@ -39,7 +41,10 @@ LOOKBACK_S = 2 * VOTE_REQUEST_AGE_S_MAX
 """How far before the period to look for intents. An intent is open for a week, and the work under its last permit may
 take another week.
 """
-WRITER_ONLY_CLAIMS = (PREVIEW_CLAIM, COPY_WAITS, DELETED, DELIVERY_CLAIM, RECIPIENT_CLAIM)
+_SIGNED_DETAILS_CLAIMS = (*ATTEMPT_CLAIMS, RECIPIENT_ENTRY_CLAIM)
+_PRIVATE_CLAIMS = (DELIVERY_CLAIM, RECIPIENT_CLAIM, *_SIGNED_DETAILS_CLAIMS)
+"""The observation claims that show only a salted digest, and so have a row only in their signer's own report."""
+WRITER_ONLY_CLAIMS = (PREVIEW_CLAIM, COPY_WAITS, DELETED, *_PRIVATE_CLAIMS)
 """The observation claims that are valid only when signed by the writer of the version that they refer to."""
 _EVENT_KINDS = ("vote", "permit", "refusal", "observation", "actuation")
 
@@ -120,12 +125,30 @@ def collect_intent_records(
     for version in filter(_is_committed_version, needed):
         about = list(find_related(version.id))
         row_source.workload_observations[version.id] = select_workload_observations(version, about)
-        row_source.deliveries[version.id] = [
-            r
-            for r in about
-            if is_delivery_observation(version, r) and has_authorized_signer(r, version, find)
-        ]
+        row_source.deliveries[version.id] = _select_upload_records(version, about, (DELIVERY_CLAIM,), find)
+        row_source.attempts[version.id] = _select_upload_records(version, about, ATTEMPT_CLAIMS, find)
     return row_source
+
+
+def _select_upload_records(
+    version: StoredRecord, about: Iterable[StoredRecord], claims: Collection[str], find: RecordFinder
+) -> list[StoredRecord]:
+    """Return the observations in which the node of a version's writer makes one of `claims` about it."""
+    return [
+        record
+        for record in about
+        if is_delivery_observation(version, record, claims) and has_authorized_signer(record, version, find)
+    ]
+
+
+def _has_ended(store: HistoryReader, start: StoredRecord, version: StoredRecord, period: range) -> bool:
+    """Check whether an upload's delivery or failure is in the period, so that its row replaces that of the start."""
+    about = store.find_by_subject(version.id)
+    for record in _select_upload_records(version, about, (DELIVERY_CLAIM, FAILURE_CLAIM), store.find):
+        is_same_attempt = record.body.claim == DELIVERY_CLAIM or record.body.shown == start.body.shown
+        if is_same_attempt and record.header.at in period:
+            return True
+    return False
 
 
 def is_approval_or_decline(observation: StoredRecord) -> bool:
@@ -198,9 +221,10 @@ def is_copy_observation(record: StoredRecord, member: str, format_version: int) 
         record.header.kind == "observation"
         and (record.body.claim, record.header.outcome) in COPY_EVENT_OUTCOMES
     )
-    if is_claimed and record.body.claim in (DELIVERY_CLAIM, RECIPIENT_CLAIM):
+    if is_claimed and record.body.claim in _PRIVATE_CLAIMS:
+        first_format = RECIPIENTS_FORMAT if record.body.claim in _SIGNED_DETAILS_CLAIMS else DELIVERY_FORMAT
         is_claimed = (
-            format_version >= DELIVERY_FORMAT and record.member == member and len(record.header.subject) == 1
+            format_version >= first_format and record.member == member and len(record.header.subject) == 1
         )
     return is_claimed and bool(record.header.subject)
 
@@ -218,7 +242,7 @@ def has_authorized_signer(
     authority = find(observation.authority) if observation.authority is not None else None
     # A person signs the record of a view, whereas the writer's node signs that it has retained or deleted a version.
     is_by_person = authority is not None and isinstance(authority.body, Credential)
-    if observation.body.claim == RECIPIENT_CLAIM:
+    if observation.body.claim in (RECIPIENT_CLAIM, RECIPIENT_ENTRY_CLAIM):
         return not is_by_person
     if version is None or not _is_committed_version(version):
         return False
@@ -260,12 +284,20 @@ def iter_row_sources(
                 if subject in newest
                 else store.find(subject)
             )
+            if (
+                root.body.claim == START_CLAIM
+                and version
+                and _has_ended(store, root, version, range(since, before))
+            ):
+                continue
             if has_authorized_signer(root, version, store.find):
                 row_source = collect_copy_records(root, version, find_adverse, store.find)
                 if root.body.claim == DELIVERY_CLAIM:
                     row_source.details = store.read_delivery_details(root)
                 elif root.body.claim == RECIPIENT_CLAIM:
                     row_source.details = store.read_recipient_change(root)
+                elif root.body.claim in _SIGNED_DETAILS_CLAIMS:
+                    row_source.details = store.read_signed_details(root)
                 yield row_source
         elif is_key_delivery(root, history.member, history.format_version):
             yield RowSource(root, collect_key_records(root, store.find))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import chain
 from pathlib import Path
 from typing import BinaryIO
 
@@ -27,6 +28,7 @@ from comity.node.audit.html_report import render_html_report
 from comity.node.audit.log_verdict import LogVerdict
 from comity.node.audit.past_governance import GovernanceHistory
 from comity.node.audit.row_counts import RowTally
+from comity.node.audit.row_entries import list_entries_in_force
 from comity.node.audit.rows import ReportRow
 from comity.node.audit.rows_from_records import RowSource
 from comity.node.audit.statement import CSV_FILE, HTML_FILE, JSONL_FILE, ReportStatement
@@ -71,6 +73,7 @@ class ReportWriter:
         query = self.audit.question
         store = self.store
         total = store.count("intent", query.since, query.before)
+        candidates = chain(list_entries_in_force(store, self.audit.member, query.since), candidates)
         (self.folder / "policies").mkdir()
         if with_bundles:
             (self.folder / "bundles").mkdir()

@@ -26,9 +26,17 @@ KEY_OUTCOME: Final = "key_sent"
 WAIVER_OUTCOME: Final = "waived"
 CERTIFICATION_OUTCOME: Final = "certified"
 SERVED_STATUS: Final = "served"
+RECIPIENTS_FORMAT: Final = 10
+"""The first format that has the entries of `recipients.toml`, and the uploads that are unconfirmed or have failed."""
+ENTRY_OUTCOME: Final = "recipient_published"
+UNCONFIRMED_OUTCOME: Final = "delivery_unconfirmed"
+FAILURE_OUTCOME: Final = "delivery_failed"
 DELIVERY_FORMAT: Final = 9
 """The first format that has the deliveries of `comity export`, and `delivery` and the columns after it."""
 DELIVERY_OUTCOME: Final = "delivery_reported"
+DISCLOSING_OUTCOMES: Final = (DELIVERY_OUTCOME, UNCONFIRMED_OUTCOME)
+"""The outcomes of the uploads whose file was sent, or may have been."""
+UPLOAD_OUTCOMES: Final = (*DISCLOSING_OUTCOMES, FAILURE_OUTCOME)
 RECIPIENT_OUTCOME: Final = "recipient_changed"
 DELIVERY_NOT_CONFIRMED: Final = "not confirmed"
 STATUS_FORMAT: Final = 8
@@ -43,8 +51,9 @@ class ReportRow(msgspec.Struct, kw_only=True, gc=False, forbid_unknown_fields=Tr
     """Each row describes a decision or an approver's response for one asset in a request, or a copy for a partner.
 
     A result that is held for approval also has a row, as does each time someone views it and each response to it.
-    Every deletion has a row, as does every upload that `comity export` reported, and every delivery of decryption keys
-    to a partner. The first time a partner fetches a shared version, the fetch is listed as a copy.
+    Every deletion has a row, as does every upload that `comity export` attempted, every published entry of
+    `recipients.toml`, and every delivery of decryption keys to a partner. The first time a partner fetches a shared
+    version, the fetch is listed as a copy.
 
     Members can vote on a request more than once, so a request has one row per decision. It also has one row per
     approval or decline, even if that response was later withdrawn. If its most recent votes have not led to a
@@ -126,8 +135,8 @@ class ReportRow(msgspec.Struct, kw_only=True, gc=False, forbid_unknown_fields=Tr
     epoch: int | None = None
     """The number of the configuration version (epoch) whose policies applied."""
     record: str
-    """The ID of the record that the row describes: an intent, a copy, a delivery of keys, a reported upload, a view of
-    a result, an approver's response about copies, or a change to a share's recipients."""
+    """The ID of the record that the row describes: an intent, a copy, a delivery of keys, an upload, a view of a
+    result, an approver's response about copies, a change to a share's recipients, or a recipient's entry."""
     decision: str = ""
     """The ID of the permit or refusal."""
     bundle: str = ""
@@ -169,9 +178,9 @@ class ReportRow(msgspec.Struct, kw_only=True, gc=False, forbid_unknown_fields=Tr
     """The vouchers that the permit relies on. Each entry gives the recognized coalition and its ID, the asset that its
     data was imported into, and the members that signed the voucher."""
     classes_left: Strings = ()
-    """For copies, reported uploads, and export versions, the data classes of the asset and of its actual columns.
-    Pseudonymized columns count as `personal`, and an upload has the classes of the exports that it read. The
-    records do not show whether anyone fetched an export."""
+    """For copies, reported and unconfirmed uploads, and export versions, the data classes of the asset and of its
+    actual columns. Pseudonymized columns count as `personal`, and an upload step has the classes of the exports that
+    it read. Empty if the upload failed. The records do not show whether anyone fetched an export."""
     workloads: Strings = ()
     """In a decision row, the trusted workloads that committed its versions, according to the writer's node. `text`
     gives each workload's issuer, subject, and number of versions."""
@@ -197,26 +206,34 @@ class ReportRow(msgspec.Struct, kw_only=True, gc=False, forbid_unknown_fields=Tr
     """The IDs of the records of the step's stops."""
     delivery: str = ""
     """For a decision under which your organization's `comity export` recorded a version: `reported` if the job had
-    reported the upload when the report was created, even after the reporting period, and otherwise `not confirmed`. An
-    unconfirmed file may still have been sent. Empty in all other rows, including those of partners' exports."""
+    reported the upload when the report was created, even after the reporting period, `failed` if it had reported that
+    the file wasn't sent, and otherwise `not confirmed`. An unconfirmed file may still have been sent. Empty in all
+    other rows, including those of partners' exports."""
     destination: str = ""
-    """In a `delivery_reported` row, the path or URL to which the export job says it uploaded the file, without
-    credentials. This column and the next three are empty if the node no longer has these details."""
+    """In the row for an upload, the path or URL to which the export job says it sent the file or tried to, without
+    credentials. This column and the next three are empty if the node no longer has these details. In a
+    `recipient_published` row, the recipient's location."""
     uploaded_sha256: str = ""
     """The SHA-256 hash of the uploaded bytes, according to the export job. A gzipped file is hashed as uploaded."""
     uploaded_bytes: int | None = None
     """The size of the uploaded file, according to the export job."""
     delivery_salt: str = ""
-    """The random value that a verifier needs to check the previous three columns against the signed record."""
+    """The random value that a verifier needs to check an upload's details against the signed record."""
     change: str = ""
     """In a `recipient_changed` row, whether `recipient` was `added` to the share of `asset` or `removed` from it.
     `found_present` and `found_absent` mean that the node found the member to be a recipient, or not to be one, without
-    a record of the change, as for a share that predates these records."""
+    a record of the change, as for a share that predates these records. In a `recipient_published` row, whether
+    the entry was `published` or `removed`."""
     change_details: str = ""
-    """The encoded change, in hexadecimal, which a verifier needs to check the row against the signed record."""
+    """The encoded change or entry, in hexadecimal, which a verifier needs to check the row against its record."""
     basis: str = ""
     """For a disclosure, on whose word it is listed: `observed` by your organization's node or `comity export` job,
     `stated` by a partner, or `declared` by the policy. For an export, Comity observes only that it was written."""
+    recipient_key: str = ""
+    """In the row for an upload or an entry, the recipient's key in `recipients.toml`. Empty if the destination
+    belonged to no recipient at the time."""
+    recipient_name: str = ""
+    """That recipient's name at the time."""
 
 
 def describe_row(row: ReportRow, format_version: int = NEWEST_FORMAT) -> str:
@@ -228,7 +245,7 @@ def describe_row(row: ReportRow, format_version: int = NEWEST_FORMAT) -> str:
             wording("row.out_of_date", version="".join(row.versions)[:16], asset=row.asset),
             row.text,
         ]
-    elif row.outcome in (KEY_OUTCOME, WAIVER_OUTCOME, CERTIFICATION_OUTCOME):
+    elif row.outcome in (KEY_OUTCOME, WAIVER_OUTCOME, CERTIFICATION_OUTCOME, ENTRY_OUTCOME):
         sentences = [row.text]
     elif row.outcome in wording.sections["result"]:
         version = row.asset

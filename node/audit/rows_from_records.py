@@ -44,7 +44,8 @@ from comity.node.audit.row_classes import (
     has_pseudonyms,
 )
 from comity.node.audit.row_columns import describe_enforcement, find_version_classes, set_column_fields
-from comity.node.audit.row_deliveries import set_delivery_fields, set_delivery_status
+from comity.node.audit.row_deliveries import set_attempt_fields, set_delivery_fields, set_delivery_status
+from comity.node.audit.row_entries import set_entry_fields
 from comity.node.audit.row_grants import build_grant_row, get_grant_outcome
 from comity.node.audit.row_keys import build_key_row
 from comity.node.audit.row_recipients import set_recipient_fields
@@ -60,12 +61,18 @@ from comity.node.audit.row_workloads import WORKLOADS_FORMAT, set_workload_field
 from comity.node.audit.rows import (
     DELIVERY_FORMAT,
     DELIVERY_OUTCOME,
+    DISCLOSING_OUTCOMES,
+    ENTRY_OUTCOME,
+    FAILURE_OUTCOME,
     PERMIT_USE_FORMAT,
     READS_FORMAT,
     RECIPIENT_OUTCOME,
+    RECIPIENTS_FORMAT,
     RETURNED_COLUMNS_FORMAT,
     SERVED_STATUS,
     STATUS_FORMAT,
+    UNCONFIRMED_OUTCOME,
+    UPLOAD_OUTCOMES,
     ReportRow,
     Strings,
 )
@@ -76,6 +83,7 @@ from comity.node.derived_state.signer_owners import collect_counted_approver_ids
 from comity.node.messages.pooled import PADDED_CONTENT_DESCRIPTIONS
 from comity.node.store.history import StoredRecord
 from comity.protocol.bodies.deliveries import DELIVERY_CLAIM, read_delivery
+from comity.protocol.bodies.delivery_attempts import FAILURE_CLAIM, START_CLAIM, read_attempt
 from comity.protocol.bodies.engine_media_types import is_written_externally
 from comity.protocol.bodies.execution import (
     Content,
@@ -88,6 +96,7 @@ from comity.protocol.bodies.execution import (
 from comity.protocol.bodies.governance import Credential
 from comity.protocol.bodies.outcome import Cause, Need, OutcomeKind, count_range_indices
 from comity.protocol.bodies.recipient_changes import RECIPIENT_CLAIM
+from comity.protocol.bodies.recipient_entries import RECIPIENT_ENTRY_CLAIM
 from comity.protocol.bodies.stops import Stop, read_stop
 from comity.protocol.decision_inputs.code_reviews import OUTCOMES
 from comity.protocol.decision_inputs.column_classes import PERSONAL
@@ -108,6 +117,9 @@ COPY_EVENT_OUTCOMES: Final = {
     (DELETED, "withdrawn"): "deleted",
     (DELIVERY_CLAIM, "observed"): DELIVERY_OUTCOME,
     (RECIPIENT_CLAIM, "observed"): RECIPIENT_OUTCOME,
+    (START_CLAIM, "observed"): UNCONFIRMED_OUTCOME,
+    (FAILURE_CLAIM, "observed"): FAILURE_OUTCOME,
+    (RECIPIENT_ENTRY_CLAIM, "observed"): ENTRY_OUTCOME,
 }
 """The outcome of the report row for an observation, by the observation's claim and its header's outcome."""
 
@@ -125,8 +137,9 @@ class RowSource:
         discards: the records of staged results that were discarded, by permit ID and asset. One is added to `proofs`
             only if a status depends on it.
         deliveries: for each version's ID, the records in which its writer's node passed on a report of its upload.
-        details: if `root` is such a record, or a change to the recipients of a share, the encoded details that it
-            should have the digest of.
+        attempts: for each version's ID, the records of the starts and failures of its uploads.
+        details: if `root` shows only a salted digest, such as a delivery's, the encoded details that it should have
+            the digest of.
     """
 
     root: StoredRecord
@@ -139,6 +152,7 @@ class RowSource:
         default_factory=dict[tuple[bytes, str], list[StoredRecord]]
     )
     deliveries: dict[bytes, list[StoredRecord]] = field(default_factory=dict[bytes, list[StoredRecord]])
+    attempts: dict[bytes, list[StoredRecord]] = field(default_factory=dict[bytes, list[StoredRecord]])
     details: bytes = b""
 
     def derive_rows(self, history: GovernanceHistory, findings: AdverseRecordFinder) -> list[ReportRow]:
@@ -156,6 +170,8 @@ class RowSource:
         )
         if row.outcome == RECIPIENT_OUTCOME:
             set_recipient_fields(row, self.root, self.details, history.wording)
+        elif row.outcome == ENTRY_OUTCOME:
+            set_entry_fields(row, self.root, self.details, history)
         if row.outcome == "copy_approved" and history.format_version >= READS_FORMAT:
             _mark_ignored_approval(row, self, history)
         # The version that accompanies an approval of copies serves only to identify the asset.
@@ -432,14 +448,20 @@ class IntentRowBuilder:
         # A partner's deliveries may never reach this node, so their absence means nothing.
         is_own_export = (row.member, row.orchestrator) == (self.history.member, EXPORT_ORCHESTRATOR)
         if versions and is_own_export and self.history.format_version >= DELIVERY_FORMAT:
-            deliveries = self.row_source.deliveries
-            _append_row_text(row, set_delivery_status(row, versions, deliveries, self.history.wording))
-            proofs = self.row_source.proofs.setdefault(row.asset, set())
-            proofs.update(record.id for version in versions for record in deliveries.get(version.id, ()))
+            self._add_delivery_status(row, versions)
         evidence = map(self.history.find, (decision.body.ask, *(evidence_ids or ())))
         supporting_records = (decision, *self._get_votes(decision), *evidence, *versions)
         self._add_findings(row, group, supporting_records, decision.body.t)
         return row
+
+    def _add_delivery_status(self, row: ReportRow, versions: list[StoredRecord]) -> None:
+        """State whether an export's versions were uploaded, and add the records that show it to the row's proofs."""
+        deliveries = self.row_source.deliveries
+        attempts = self.row_source.attempts if self.history.format_version >= RECIPIENTS_FORMAT else {}
+        _append_row_text(row, set_delivery_status(row, versions, deliveries, attempts, self.history.wording))
+        proofs = self.row_source.proofs.setdefault(row.asset, set())
+        for version in versions:
+            proofs.update(record.id for record in deliveries.get(version.id) or attempts.get(version.id, ()))
 
     def _refine_classes(
         self, row: ReportRow, index: int, decision: StoredRecord, versions: list[StoredRecord]
@@ -894,7 +916,7 @@ def build_copy_row(
         row.classes = sort_unique(
             _collect_classes(history, epoch, version.body.asset, state, version.body.content.columns)
         )
-        if outcome in ("copied", DELIVERY_OUTCOME) and history.format_version >= RETURNED_COLUMNS_FORMAT:
+        if outcome in ("copied", *DISCLOSING_OUTCOMES) and history.format_version >= RETURNED_COLUMNS_FORMAT:
             row.classes_left = sort_unique(find_version_classes(history, epoch, version))
         row.versions = (version.id.hex(),)
         row.rows_made = None if version.body.content.media_type in PADDED_CONTENT_DESCRIPTIONS else 0
@@ -916,12 +938,11 @@ def build_copy_row(
             member=header.member,
             action=action,
         )
-    elif outcome == DELIVERY_OUTCOME:
-        delivery = read_delivery(version, root, row_source.details) if version is not None else None
-        set_delivery_fields(row, delivery, wording)
+    elif outcome in UPLOAD_OUTCOMES:
+        _add_upload_details(row, row_source, version, history)
     elif outcome == "looked":
         row.looked_by = (who,)
-    elif outcome not in ("result_waits", "may_fetch", RECIPIENT_OUTCOME):
+    elif outcome not in ("result_waits", "may_fetch", RECIPIENT_OUTCOME, ENTRY_OUTCOME):
         row.taken_back = sort_unique(
             f"revoked {format_utc_timestamp(record.header.at)}" for record in revocations
         )
@@ -937,6 +958,21 @@ def build_copy_row(
         if not (is_same and header.member == version.member and history.describe_approver(root)):
             _append_row_text(row, wording("row.invalid_answer"))
     return row
+
+
+def _add_upload_details(
+    row: ReportRow, row_source: RowSource, version: StoredRecord | None, history: GovernanceHistory
+) -> None:
+    """Fill in the destination and recipient of a delivery, or of an unconfirmed or failed upload."""
+    root = row_source.root
+    if row.outcome == DELIVERY_OUTCOME:
+        delivery = read_delivery(version, root, row_source.details) if version is not None else None
+        set_delivery_fields(row, delivery, history.wording)
+    else:
+        set_attempt_fields(row, read_attempt(root.body, row_source.details), history.wording)
+    if version is not None and history.format_version >= RECIPIENTS_FORMAT:
+        epoch = history.find_version_epoch(version)
+        row.declared_recipient = history.find_declared_recipient(epoch, version.body.asset)
 
 
 def _mark_ignored_approval(row: ReportRow, row_source: RowSource, history: GovernanceHistory) -> None:

@@ -560,16 +560,29 @@ class PartnerCopy(TypedDict):
 
 
 class ExportDelivery(TypedDict):
-    """Versions of an asset that `comity export` uploaded to one destination."""
+    """Versions of an asset that `comity export` uploaded to one recipient."""
 
+    recipient: str
+    """The name in `recipients.toml`, or else the policy's `declared_recipient`, or else the server and directory."""
     to: str
-    """The path or URL of the file, without credentials. Empty if the node no longer has the destination."""
+    """The path or URL of the latest file, without credentials. Empty if the node no longer has it."""
     versions: int
     """The number of versions that were delivered."""
     last: int
     """When the most recent of these versions was delivered."""
     basis: str
     """Always `observed`. Comity wrote the file to the destination, but can't see who reads it there."""
+
+
+class UnconfirmedDelivery(TypedDict):
+    """A file that `comity export` may have sent, because it reported neither a delivery nor a definite failure."""
+
+    recipient: str
+    """The recipient, named as for a delivery."""
+    to: str
+    """The path or URL of the file, without credentials."""
+    at: int
+    """When the file's version was recorded, which is just before its upload."""
 
 
 class OnwardDelivery(TypedDict):
@@ -646,9 +659,13 @@ class AssetUses(TypedDict):
     onward: list[OnwardDelivery]
     """The onward deliveries that this node has records of, most recent first."""
     deliveries: list[ExportDelivery]
-    """The destinations to which `comity export` delivered the asset, most recent first."""
+    """The recipients to which `comity export` delivered the asset, most recent first."""
     deliveries_more: int
-    """The number of additional destinations that are not listed."""
+    """The number of additional recipients that are not listed."""
+    unconfirmed_deliveries: list[UnconfirmedDelivery]
+    """The uploads that count as possible disclosures, most recent first."""
+    unconfirmed_deliveries_more: int
+    """The number of additional unconfirmed uploads that are not listed."""
     looks: list[ResultPreviewEntry]
     """The previews of result rows by people in your organization, most recent first."""
     looks_more: int

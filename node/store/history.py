@@ -245,6 +245,11 @@ class HistoryReader:
         statement = "SELECT CAST(details AS BLOB) FROM recipient_changes WHERE record = ?"
         return next((details or b"" for (details,) in self._execute(statement, (record.id,))), b"")
 
+    def read_signed_details(self, record: StoredRecord) -> bytes:
+        """Return the details of the upload attempt or recipient's entry that an observation shows, or empty bytes."""
+        statement = "SELECT CAST(details AS BLOB) FROM signed_details WHERE digest = ?"
+        return next((details or b"" for (details,) in self._execute(statement, (record.body.shown,))), b"")
+
     def count_withheld_rows(self, version: StoredRecord) -> int:
         """Return the number of rows that the permit's obligations filtered out of a version.
 

@@ -32,13 +32,16 @@ from comity.node.core.crossings import compute_crossing_key
 from comity.node.derived_state.approvers import get_signer_name
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
 from comity.node.derived_state.audit_mode_outcomes import decode_audit_mode_outcome
-from comity.node.derived_state.deliveries import find_delivery
+from comity.node.derived_state.deliveries import find_delivery, was_requested_by_export
 from comity.node.derived_state.disclosure_rules import classify_copy, get_basis
+from comity.node.derived_state.export_attempts import list_attempts
+from comity.node.derived_state.recipients import list_export_recipients
 from comity.node.derived_state.record_lookup import resolve_record_id
 from comity.node.derived_state.step_starts import has_started, is_permitting_vote, list_active_times
 from comity.node.derived_state.versions import list_records_across_coalitions
 from comity.node.messages.version_states import DELETION_LIMITS_MESSAGE
 from comity.node.store.rows import RecordRow, iter_pages
+from comity.node.views.delivery_uses import Upload, collect_deliveries, describe_unknown_periods
 from comity.node.views.key_holders import KeyHolderCollector
 from comity.protocol.bodies.contradictions import get_version_slot
 from comity.protocol.bodies.deliveries import DELIVERY_CLAIM
@@ -71,7 +74,6 @@ if TYPE_CHECKING:
         DerivedAsset,
         DerivedAssetsResponse,
         DerivedUse,
-        ExportDelivery,
         OnwardDelivery,
         OutOfDateAsset,
         PartnerCopy,
@@ -146,6 +148,7 @@ def _resolve_target(core: CoalitionCore, name: str) -> Generator[None, None, _Us
         _list_audit_mode_outputs(core, asset, Period())
         or core.store.list_observations(asset)
         or _is_offered_file(core, asset)
+        or list_export_recipients(core, asset)
     ):
         return _UsesTarget(asset)
     target = resolve_record_id(core, name)
@@ -155,6 +158,10 @@ def _resolve_target(core: CoalitionCore, name: str) -> Generator[None, None, _Us
         missing = f"This node has no record with the ID {target.hex()}."
         raise build_not_found_error(target, kind, "an asset or a version", missing, "")
     return _UsesTarget(record.body.asset, record.body.partition, frozenset({target}))
+
+
+def _is_sent_by_export(core: CoalitionCore, asset: str) -> bool:
+    return was_requested_by_export(core, asset) or bool(list_attempts(core, asset))
 
 
 def _is_offered_file(core: CoalitionCore, asset: str) -> bool:
@@ -296,7 +303,7 @@ def collect_asset_uses(core: CoalitionCore, name: str, period: Period) -> Iterat
     copies = sorted(
         collector.copies.values(), key=lambda row: (row["at"], row["to"], row["generation"]), reverse=True
     )
-    deliveries = sorted(collector.deliveries.values(), key=lambda row: (row["last"], row["to"]), reverse=True)
+    deliveries, unconfirmed = yield from collect_deliveries(core, target.asset, collector.uploads)
     yield {
         "asset": target.asset,
         "partition": target.partition,
@@ -309,10 +316,13 @@ def collect_asset_uses(core: CoalitionCore, name: str, period: Period) -> Iterat
         "onward": onward,
         "deliveries": deliveries[:LISTED_MAX],
         "deliveries_more": max(0, len(deliveries) - LISTED_MAX),
+        "unconfirmed_deliveries": unconfirmed[:LISTED_MAX],
+        "unconfirmed_deliveries_more": max(0, len(unconfirmed) - LISTED_MAX),
         "looks": sorted(collector.previews, key=lambda row: row["at"], reverse=True)[:LISTED_MAX],
         "looks_more": max(0, len(collector.previews) - LISTED_MAX),
         "keys": collector.keys.list_holders(),
         "unknown": [
+            *describe_unknown_periods(core, period.since, period.before),
             *_describe_unrecorded_uses(core, target.asset, period),
             *collector.iter_caveats(copies),
             *_describe_unreported_transfers(core),
@@ -397,8 +407,8 @@ class _UsesCollector:
         self.copies: dict[tuple[bytes, str, bool], PartnerCopy] = {}
         """The copies, keyed by version, member, and whether the member fetched the copy."""
         self._copy_records: dict[tuple[bytes, str, bool], Observation] = {}
-        self.deliveries: dict[str, ExportDelivery] = {}
-        """The deliveries of `comity export`, keyed by destination."""
+        self.uploads: list[Upload] = []
+        self._is_export = _is_sent_by_export(core, target.asset)
         self._slots: dict[bytes, tuple[str, str, int]] = {}
         """The writer, partition, and generation of each selected version."""
         self._sealed: set[bytes] = set()
@@ -436,22 +446,21 @@ class _UsesCollector:
         for at, member, copy in _iter_partner_copies(self._core, row.id, row.member, body.asset):
             self._copy_records[row.id, member, is_fetch(copy)] = copy
             self._add_copy(row.id, member, at, fetched=is_fetch(copy))
-        delivery = next(_iter_own_observations(self._core, row.id, DELIVERY_CLAIM), None)
-        if delivery is not None and delivery.at in self._period:
-            self._add_delivery(find_delivered_destination(self._core, row.id), delivery.at)
+        self._add_upload(row)
         for at, who in _iter_previews(self._core, row.id):
             if at in self._period:
                 self.previews.append(
                     {"who": who, "at": at, "partition": body.partition, "generation": body.generation}
                 )
 
-    def _add_delivery(self, destination: str, at: int) -> None:
-        basis = get_basis("delivery", is_own_record=True)
-        entry = self.deliveries.setdefault(
-            destination, {"to": destination, "versions": 0, "last": at, "basis": basis}
-        )
-        entry["versions"] += 1
-        entry["last"] = max(entry["last"], at)
+    def _add_upload(self, row: RecordRow) -> None:
+        """Add a version that was delivered in the time range, or that `comity export` may have sent in it."""
+        delivery = next(_iter_own_observations(self._core, row.id, DELIVERY_CLAIM), None)
+        if delivery is not None:
+            if delivery.at in self._period:
+                self.uploads.append(Upload(row, delivery.at, find_delivered_destination(self._core, row.id)))
+        elif self._is_export and row.member == self._core.identity.member and row.at in self._period:
+            self.uploads.append(Upload(row, row.at, None))
 
     def add_share_release(self, row: RecordRow) -> None:
         """Add a record that says that the writer's node handed out the asset's decryption keys or files."""

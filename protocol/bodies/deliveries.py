@@ -8,6 +8,7 @@ Spec: docs/spec/execution.md section 3.3.
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Annotated, Final
 
 import msgspec
@@ -26,27 +27,34 @@ _DOMAIN: Final = b"comity delivery v1"
 
 
 class Delivery(CanonicalStruct, frozen=True):
-    """An export job's report of where it uploaded a file, with the digest and size of the uploaded bytes."""
+    """An export job's report of where it uploaded a file, with the digest and size of the uploaded bytes.
+
+    The node adds the key and name of the recipient at that destination, if the file had one.
+    """
 
     salt: Salt
     destination: Annotated[str, msgspec.Meta(min_length=1, max_length=LOCATION_CHARS_MAX)]
     sha256: Digest
     size: Natural
+    recipient: str = ""
+    recipient_name: str = ""
 
     def compute_digest(self) -> bytes:
         """Compute the digest that the observation has in `shown`."""
         return sha256(_DOMAIN + encode(self))
 
 
-def is_delivery_observation(version: VerifiedRecordLike, record: VerifiedRecordLike) -> bool:
-    """Check whether `record` reports a delivery of a committed version, and comes from the version's writer.
+def is_delivery_observation(
+    version: VerifiedRecordLike, record: VerifiedRecordLike, claims: Collection[str] = (DELIVERY_CLAIM,)
+) -> bool:
+    """Check whether `record` makes one of `claims` about a committed version, and comes from the version's writer.
 
     The node may have renewed its key since it signed the version, so the two authorities can differ. The caller must
     check that the record's authority is a node certificate and not a person's credential.
     """
     if not isinstance(version.body, MaterializationRecord) or version.header.outcome != "promoted":
         return False
-    if not isinstance(record.body, Observation) or record.body.claim != DELIVERY_CLAIM:
+    if not isinstance(record.body, Observation) or record.body.claim not in claims:
         return False
     header = record.header
     return (header.member, header.outcome, header.subject) == (

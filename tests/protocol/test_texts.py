@@ -29,7 +29,14 @@ LONG = {
     "SqlStatement.text",
 }
 # A destination can be long. The node rejects unprintable ones, and reports escape them.
-LONG |= {"Delivery.destination"}
+LONG |= {"Delivery.destination", "DeliveryAttempt.destination"}
+# A recipient comes from the organization's own `recipients.toml`, and is never sent to a peer. Reports escape it.
+LONG |= {
+    "Delivery.recipient",
+    "Delivery.recipient_name",
+    "DeliveryAttempt.recipient",
+    "DeliveryAttempt.recipient_name",
+}
 # Pooled queries have SQL, and names and values as the tables have them. They are escaped where they are shown.
 LONG |= {
     "PooledQuery.sql",

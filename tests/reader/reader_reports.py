@@ -1,4 +1,4 @@
-"""Verify an audit report of forms 4 to 9 by docs/spec/report.md, without the product's code."""
+"""Verify an audit report of forms 4 to 10 by docs/spec/report.md, without the product's code."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ UNCHECKED = (
     "report.html, the policies' JSON, and whether the statement lists further files",
     (
         "all columns but at, outcome, asset, member, purpose, decision, answer, versions, votes,"
-        " a decision's status and stops, and the details of an upload"
+        " a decision's status and stops, and the details of an upload or a recipient's entry"
     ),
     "whether rows are missing under a filter",
     "proofs of two histories, the operator's note of a copied store, and the votes' judgements",
@@ -38,6 +38,18 @@ COPIES = {
     ("copy_waits", "observed"): "result_waits",
     ("looked", "observed"): "looked",
     ("deleted", "withdrawn"): "deleted",
+}
+UPLOADS = {
+    "delivery_reported": "delivery_reported",
+    "delivery_started": "delivery_unconfirmed",
+    "delivery_failed": "delivery_failed",
+}
+PRIVATE_CLAIM_FORMATS = {
+    "delivery_reported": 9,
+    "recipient_changed": 9,
+    "delivery_started": 10,
+    "delivery_failed": 10,
+    "recipient_published": 10,
 }
 REVIEW_OUTCOMES = {("approval", "approved"): "approved", ("approval_declined", "observed"): "declined"}
 OFFER_EXTRACT = "application/vnd.comity.offered+arrow"
@@ -148,18 +160,32 @@ def derive_copy_rows(record: Record, about: list[Record], records: Records) -> I
             yield row | {"purpose": version.header["governance"]["purpose"]}
 
 
-def is_upload(header: Map, body: Map, statement: Map) -> bool:
-    """Check whether a record has the shape of the reporting member's delivery (section 4.3)."""
-    shape = header["kind"], body.get("claim"), header.get("outcome"), len(header.get("subject", []))
-    is_own = statement["v"] >= 9 and header["member"] == statement["member"]
-    return is_own and shape == ("observation", "delivery_reported", "observed", 1)
+def get_private_claim(header: Map, body: Map, statement: Map) -> str:
+    """Return the claim of the reporting member's upload, change of recipients, or entry (sections 4.3, 4.4, 4.8)."""
+    claim = body.get("claim", "")
+    shape = header["kind"], header.get("outcome"), len(header.get("subject", [])), header["member"]
+    is_known = claim in PRIVATE_CLAIM_FORMATS and statement["v"] >= PRIVATE_CLAIM_FORMATS[claim]
+    return claim if is_known and shape == ("observation", "observed", 1, statement["member"]) else ""
 
 
-def is_recipient_change(header: Map, body: Map, statement: Map) -> bool:
-    """Check whether a record has the shape of the reporting member's change of recipients (section 4.4)."""
-    shape = header["kind"], body.get("claim"), header.get("outcome"), len(header.get("subject", []))
-    is_own = statement["v"] >= 9 and header["member"] == statement["member"]
-    return is_own and shape == ("observation", "recipient_changed", "observed", 1)
+def derive_entry_row(record: Record, row: Map, records: Records) -> Map:
+    """Return the row of a recipient's entry, and check the details that `row` discloses (section 4.8)."""
+    ensure(not list_credentials(record, records), "a person signed a recipient's entry")
+    columns = dict.fromkeys(("recipient_key", "recipient_name", "purpose", "destination", "change"), "")
+    if details := bytes.fromhex(row["change_details"]):
+        ensure(
+            compute_sha256(b"comity recipient entry v1" + details) == record.body["shown"],
+            "an entry's details differ",
+        )
+        entry = json.loads(details[33:])
+        columns = {
+            "recipient_key": entry["key"],
+            "recipient_name": entry["name"],
+            "purpose": entry["purpose"],
+            "destination": entry["to"],
+            "change": ("published", "removed")[details[32]],
+        }
+    return build_row("recipient_published", record.header["at"], member=record.header["member"], **columns)
 
 
 def derive_recipient_row(record: Record, row: Map, records: Records) -> Map:
@@ -228,7 +254,7 @@ def derive_basis(row: Map, member: str) -> str:
 
 
 def derive_upload_row(record: Record, row: Map, about: list[Record], records: Records) -> Map:
-    """Return the row of a delivery, and check the details that `row` discloses (section 4.3)."""
+    """Return the row of an upload, and check the details that `row` discloses (section 4.3)."""
     (version,) = (r for r in about if [r.id] == record.header["subject"])
     member = record.header["member"]
     ensure(not list_credentials(record, records), "a person signed a delivery")
@@ -237,19 +263,19 @@ def derive_upload_row(record: Record, row: Map, about: list[Record], records: Re
     )
     names = ("destination", "uploaded_sha256", "uploaded_bytes", "delivery_salt")
     destination, digest, size, salt = (row[name] for name in names)
-    if (destination, digest, size, salt) != ("", "", None, ""):
-        details = {
-            "destination": destination,
-            "salt": bytes.fromhex(salt),
-            "sha256": bytes.fromhex(digest),
-            "size": size,
-        }
-        ensure(
-            compute_sha256(b"comity delivery v1" + encode(details)) == record.body["shown"],
-            "a delivery's details differ",
-        )
+    recipient = {"recipient": row.get("recipient_key"), "recipient_name": row.get("recipient_name")}
+    recipient = {name: value for name, value in recipient.items() if value}
+    outcome = UPLOADS[record.body["claim"]]
+    if recipient or (destination, digest, size, salt) != ("", "", None, ""):
+        details = {"destination": destination, "salt": bytes.fromhex(salt), **recipient}
+        if outcome == "delivery_reported":
+            signed = b"comity delivery v1" + encode(details | {"sha256": bytes.fromhex(digest), "size": size})
+        else:
+            ensure((digest, size) == ("", None), "an attempt has an uploaded file")
+            signed = b"comity delivery attempt v1" + encode(details)
+        ensure(compute_sha256(signed) == record.body["shown"], "a delivery's details differ")
     return build_row(
-        "delivery_reported",
+        outcome,
         record.header["at"],
         asset=version.body["asset"],
         member=member,
@@ -579,6 +605,10 @@ class Report:
         for row in self.rows:
             ensure(("status" in row) == (self.statement["v"] >= 8), "a row has the columns of another form")
             ensure(("delivery" in row) == (self.statement["v"] >= 9), "a row has the columns of another form")
+            ensure(
+                ("recipient_key" in row) == (self.statement["v"] >= 10),
+                "a row has the columns of another form",
+            )
             if self.statement["v"] >= 9 and row["bundle"]:
                 ensure(row["basis"] == derive_basis(row, self.member), "a row's basis differs")
             groups.setdefault(row["record"], []).append(row)
@@ -620,9 +650,11 @@ class Report:
             derived = [derive_key_row(record, recipient, records)]
         elif grant := derive_grant_row(record, self.statement):
             derived = [grant]
-        elif is_upload(record.header, record.body, self.statement):
+        elif (claim := get_private_claim(record.header, record.body, self.statement)) in UPLOADS:
             derived = [derive_upload_row(record, rows[0], about, records)]
-        elif is_recipient_change(record.header, record.body, self.statement):
+        elif claim == "recipient_published":
+            derived = [derive_entry_row(record, rows[0], records)]
+        elif claim == "recipient_changed":
             derived = [derive_recipient_row(record, rows[0], records)]
         else:
             ensure(record.kind == "observation" and len(rows) == 1, "a row does not follow from its records")
@@ -631,6 +663,16 @@ class Report:
             matching_rows = [columns for columns in derived if columns.items() <= row.items()]
             ensure(matching_rows, "a row does not follow from its records")
             derived.remove(matching_rows[0])
+
+    def has_ended(self, start: int, bodies: dict[int, bytes]) -> bool:
+        """Check whether the period has a delivery or failure that ends the start at a position (section 4.3)."""
+        for position, data in bodies.items():
+            if self.headers[position].get("subject") == self.headers[start]["subject"]:
+                claim = get_private_claim(self.headers[position], decode(data), self.statement)
+                is_same = decode(data).get("shown") == decode(bodies[start]).get("shown")
+                if claim == "delivery_reported" or (claim == "delivery_failed" and is_same):
+                    return True
+        return False
 
     def check_missing(self, pruned: int) -> None:  # noqa: PLR0912  # one branch per row of the specification's table
         """Section 5. Form 4 has no bodies of observations."""
@@ -684,11 +726,9 @@ class Report:
                     is_reported = name in records
                 elif claim in REVIEW_OUTCOMES:
                     is_reported = subject not in records or name in response_ids
-                elif any(
-                    predicate(header, decode(bodies[position]), self.statement)
-                    for predicate in (is_upload, is_recipient_change)
-                ):
-                    self.gap |= name not in records
+                elif private := get_private_claim(header, decode(bodies[position]), self.statement):
+                    has_ended = private == "delivery_started" and self.has_ended(position, bodies)
+                    self.gap |= name not in records and not has_ended
                 elif claim in COPIES and name not in records:
                     is_reported = self.gap = COPIES[claim] in WRITERS_ONLY
                 elif (

@@ -29,11 +29,11 @@ def read_archive(name: str) -> dict[str, bytes]:
 
 
 def differs_only_in_wording(files: dict[str, bytes], other: dict[str, bytes]) -> bool:
-    """Return whether two reports differ only in their page, or in claiming format 6 or 7, or 9 or 10."""
+    """Return whether two reports differ only in their page, or in claiming format 6 or 7."""
     statements = [json.loads(report["statement.json"]) for report in (files, other)]
     pages = {statement["files"].pop("report.html") for statement in statements}
     versions = {statement.pop("v") for statement in statements}
-    return (len(pages) == 2 or versions in ({6, 7}, {9, 10})) and statements[0] == statements[1]
+    return (len(pages) == 2 or versions == {6, 7}) and statements[0] == statements[1]
 
 
 @pytest.mark.mostly_slow(19)

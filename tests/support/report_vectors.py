@@ -15,7 +15,13 @@ import msgspec
 import trio
 from structlog.testing import capture_logs
 
-from audit_scenario import read_decision_rows, resign_report, run_audit_scenario, tamper_and_resign_report
+from audit_scenario import (
+    read_decision_rows,
+    resign_report,
+    resign_rows,
+    run_audit_scenario,
+    tamper_and_resign_report,
+)
 from card_study import CardStudy
 from comity.attestation.bundles.roots import compute_roots_fingerprint, parse_roots
 from comity.node.audit.statement import CURRENT_FORMAT
@@ -28,7 +34,9 @@ from partner_reads import remove_key_row, run_partner_query
 from status_scenario import (
     create_status_report,
     run_exports,
+    run_recipient_exports,
     write_report_without_deliveries,
+    write_report_without_starts,
     write_report_without_stops,
 )
 from stopped_clinic import DELETE_CHECKPOINTS_SQL, EXTERNAL_WITNESS, REFUSAL_FILTER
@@ -249,6 +257,31 @@ def _generate_delivery_reports(directory):
         )
 
 
+def _generate_recipient_reports(directory):
+    with run_study_harness() as harness:
+        north, _ = run_exports(harness)
+        run_recipient_exports(north)
+        node = SimpleNamespace(home=NodeDirectory(north.home))
+        report = directory / "attempts"
+        north.comity("audit", "--template", "hipaa", "--out", report)
+        yield (
+            "attempts",
+            "a recipient's entry, with a delivered, an unconfirmed, and a failed upload",
+            report,
+            {},
+        )
+        for name, outcome in (("entry", "recipient_published"), ("attempt", "delivery_unconfirmed")):
+            rows = read_decision_rows(report)
+            next(row for row in rows if row["outcome"] == outcome)["recipient_name"] = "Other Inc."
+            (directory / name).mkdir()
+            edited_report = resign_rows(north, report, directory / name, rows)
+            yield name, f"the recipient's name in a {outcome} row, in all files", edited_report, {}
+        incomplete_report = resign_report(
+            write_report_without_starts(north, directory / "hidden"), node, with_page=True
+        )
+        yield "start", "an unconfirmed upload is left out, which is a gap", incomplete_report, {}
+
+
 def _generate_read_reports(directory):
     with run_study_harness() as harness:
         study, _ = run_partner_query(harness)
@@ -275,6 +308,7 @@ def write_vectors(out):
         _generate_month_reports,
         _generate_status_reports,
         _generate_delivery_reports,
+        _generate_recipient_reports,
         _generate_read_reports,
     ):
         with create_short_temp_dir() as directory, capture_logs():

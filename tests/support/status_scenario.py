@@ -22,7 +22,14 @@ from comity.node.client import (
     StartRequest,
     StepResponse,
 )
-from comity.node.client.delivery_schemas import EXPORT_ORCHESTRATOR, DeliveryRequest, ExportRoute
+from comity.node.client.delivery_schemas import (
+    EXPORT_ORCHESTRATOR,
+    DeliveryRequest,
+    ExportRoute,
+    SendCheckRequest,
+)
+from comity.node.client.recipient_client import publish_recipients, report_attempt_failure
+from comity.node.client.recipient_schemas import AttemptFailureRequest, Feed, Recipient, RecipientsRequest
 from comity.node.core.service import CoalitionService
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.bodies.governance import AssetRule
@@ -151,6 +158,10 @@ def write_report_without_stops(node: InProcessNode, folder: Path, *options: obje
     return folder
 
 
+VENDOR_NAME = "=<b>RxCo</b> Inc."
+VENDOR_LOCATION = "sftp://plan@private-host.example/inbound/"
+
+
 def record_export(member: StudyMember, asset: str, destination: str = DESTINATION) -> DeliveryRequest:
     """Record a version as `comity export` does, and return the request that confirms its delivery."""
     route = ExportRoute("/data/customers.csv", destination)
@@ -171,6 +182,56 @@ def run_exports(harness: StudyHarness) -> tuple[StudyMember, StudyMember]:
     north.materialize("exports/pipeline")
     settle()
     return north, institute
+
+
+def publish_vendor(member: StudyMember, name: str = VENDOR_NAME) -> None:
+    """Publish the recipient `rxco`, which gets three exports at `VENDOR_LOCATION`."""
+    files = [
+        Feed(f"exports/rx_{end}", "/data/customers.csv", f"{end}.csv") for end in ("sent", "lost", "failed")
+    ]
+    entry = Recipient("rxco", name, "study", VENDOR_LOCATION, files, contact="ann@rxco.example")
+    publish_recipients(member.reader(), RecipientsRequest([entry]))
+
+
+def start_upload(member: StudyMember, asset: str, destination: str) -> DeliveryRequest:
+    """Record a version and pass its last check, and return the request that confirms its delivery."""
+    request = record_export(member, asset, destination)
+    member.bridge.check_sendable(SendCheckRequest(request.version, run="run"))
+    return request
+
+
+def fail_upload(
+    member: StudyMember, asset: str, request: DeliveryRequest, *, may_have_arrived: bool = False
+) -> None:
+    failure = AttemptFailureRequest(
+        asset,
+        "run",
+        request.destination,
+        "upload_failed",
+        version=request.version,
+        may_have_arrived=may_have_arrived,
+    )
+    report_attempt_failure(member.bridge, failure)
+
+
+def run_recipient_exports(member: StudyMember) -> None:
+    """Publish a recipient, and give it a delivered, an unconfirmed, and a failed upload."""
+    publish_vendor(member)
+    member.bridge.confirm_delivery(start_upload(member, "exports/rx_sent", f"{VENDOR_LOCATION}sent.csv"))
+    lost = start_upload(member, "exports/rx_lost", f"{VENDOR_LOCATION}lost.csv")
+    fail_upload(member, "exports/rx_lost", lost, may_have_arrived=True)
+    fail_upload(
+        member, "exports/rx_failed", start_upload(member, "exports/rx_failed", f"{VENDOR_LOCATION}failed.csv")
+    )
+    settle()
+
+
+def write_report_without_starts(member: StudyMember, folder: Path) -> Path:
+    """Write the report of a modified program that leaves out the rows of unconfirmed uploads."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("comity.node.audit.row_sources._has_ended", lambda *_: True)
+        member.comity("audit", "--out", folder)
+    return folder
 
 
 def write_report_without_deliveries(member: StudyMember, folder: Path) -> Path:

@@ -1,4 +1,4 @@
-"""Describes how report formats 1 to 8 differ from the current format in their columns, phrases, and templates."""
+"""Describes how report formats 1 to 9 differ from the current format in their columns, phrases, and templates."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ LAST_COLUMNS: Final = {
     6: "classes_left",
     7: "images",
     8: "stops",
+    9: "basis",
 }
 """The last column of each format that has only some of the current columns."""
 _CAUSES_ADDED_IN_6: Final = ("columns_listed", "columns_unlisted", "personal_kept")

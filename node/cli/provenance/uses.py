@@ -76,7 +76,8 @@ def uses(
     In addition to the steps that used the asset, the output lists partners' uses of tables that were derived from it,
     the copies and tables that partners received or forwarded, the deliveries of `comity export`, the approvers who
     viewed the rows, and the recipients of decryption keys. Each use, copy, and delivery shows its basis: Comity
-    observed it, or a partner stated it.
+    observed it, or a partner stated it. Deliveries are grouped by recipient, and each unconfirmed upload is listed
+    with its destination, because the file may have been sent.
 
     The output is based only on the local node's records, and ends with a list of the kinds of use that those
     records cannot show. Ungoverned steps, steps in audit mode, and reads that bypass Comity are not recorded.
@@ -101,12 +102,8 @@ def uses(
 def _print_uses(out: Console, uses: AssetUses, own_member: str) -> None:
     slot = format_asset_partition(uses["asset"], uses["partition"])
     rows = (_format_use_row(use, own_member) for use in uses["uses"])
-    print_table(
-        out,
-        _USE_HEADERS,
-        rows,
-        f"This node has no recorded uses of {slot}.",
-    )
+    if uses["uses"] or not (uses["deliveries"] or uses["unconfirmed_deliveries"]):
+        print_table(out, _USE_HEADERS, rows, f"This node has no recorded uses of {slot}.")
     if uses["uses_more"]:
         out.print(
             f"{uses['uses_more']} more uses are not shown. Narrow the time range with --since and --before."
@@ -125,13 +122,7 @@ def _print_uses(out: Console, uses: AssetUses, own_member: str) -> None:
             f" {format_asset_partition(delivery['asset'], '')}, most recently"
             f" at {format_time(delivery['last'])}{_format_basis(delivery)}."
         )
-    for upload in uses["deliveries"]:
-        out.print(
-            f"Delivered {format_count(upload['versions'], 'version')} to {upload['to'] or 'an unknown destination'},"
-            f" most recently at {format_time(upload['last'])}{_format_basis(upload)}."
-        )
-    if uses["deliveries_more"]:
-        out.print(f"{uses['deliveries_more']} older destinations are not shown.")
+    _print_deliveries(out, uses)
     for view in uses["looks"]:
         who = _format_subject(view["who"], own_member)
         viewed_slot = format_asset_partition(uses["asset"], view["partition"])
@@ -149,6 +140,25 @@ def _print_uses(out: Console, uses: AssetUses, own_member: str) -> None:
             f" {_KEY_ROLE_LABELS[recipient['role']]}, most recently at {format_time(recipient['last'])}."
         )
     _print_coverage_gaps(out, uses["unknown"])
+
+
+def _print_deliveries(out: Console, uses: AssetUses) -> None:
+    for delivery in uses["deliveries"]:
+        file = f", as {delivery['to']}" if delivery["to"] else ""
+        out.print(
+            f"Delivered {format_count(delivery['versions'], 'version')} to"
+            f" {delivery['recipient'] or 'an unknown destination'}, most recently at"
+            f" {format_time(delivery['last'])}{file}{_format_basis(delivery)}."
+        )
+    if uses["deliveries_more"]:
+        out.print(f"{uses['deliveries_more']} older recipients are not shown.")
+    for upload in uses["unconfirmed_deliveries"]:
+        out.print(
+            f"Possibly sent to {upload['recipient']} at {format_time(upload['at'])}, as {upload['to']}."
+            " The upload was not confirmed."
+        )
+    if uses["unconfirmed_deliveries_more"]:
+        out.print(f"{uses['unconfirmed_deliveries_more']} older unconfirmed uploads are not shown.")
 
 
 def _print_derived_uses(out: Console, uses: AssetUses, own_member: str) -> None:

@@ -15,6 +15,7 @@ from comity.node.client.problems import RequestRefusedError, parse_hex_id
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.deliveries import find_delivery, find_route
 from comity.node.derived_state.versions import Version, list_records_across_coalitions
+from comity.node.intents.execution.attempt_observations import find_started_attempt
 from comity.node.store.state_rows import DeliveryRow
 from comity.protocol.bodies.deliveries import DELIVERY_CLAIM, Delivery
 from comity.protocol.bodies.execution import Content, Observation
@@ -35,11 +36,13 @@ def record_delivery(core: CoalitionCore, version: Version, request: DeliveryRequ
     digest = parse_hex_id(request.sha256, "sha256")
     if not _matches_content(version.body.content, route, digest, request.size):
         raise _build_error("The hash or size of the uploaded file differs from the version's record.")
+    attempt = find_started_attempt(core, version)
+    recipient = (attempt.recipient, attempt.recipient_name) if attempt is not None else ("", "")
     records = [
         _sign_delivery(
             coalition,
             record,
-            Delivery(secrets.token_bytes(SALT_BYTES), route.destination, digest, request.size),
+            Delivery(secrets.token_bytes(SALT_BYTES), route.destination, digest, request.size, *recipient),
         )
         for coalition, record in list_records_across_coalitions(core, version)
     ]

@@ -16,7 +16,7 @@ export async function uses(rest) {
   const own = (asset) => codeName(asset.startsWith(`${said.member}/`) ? asset.slice(said.member.length + 1) : asset);
   const periods = PERIODS.map(([count, words]) => [count === Number(days) ? el("strong", {}, words) : el("a", { href: usesOf(name, count), id: `days-${count}` }, words), " "]);
   const views = [said, ...said.others];
-  const filled = views.filter((view) => ["uses", "copies", "deliveries", "looks"].some((name) => view[name].length));
+  const filled = views.filter((view) => ["uses", "copies", "deliveries", "unconfirmed_deliveries", "looks"].some((name) => view[name].length));
   const unknown = [...new Set(views.flatMap((view) => view.unknown))];
   const titleOf = ({ shared_as: sharedAs }) => (sharedAs ? ["Under the shared policy ", codeName(sharedAs)] : "Under your own policy");
   return {
@@ -25,7 +25,7 @@ export async function uses(rest) {
     content: [
       el("h1", { id: "title", tabindex: "-1" }, "Uses of ", own(said.asset), said.partition ? [" (partition ", codeName(said.partition), ")"] : null),
       el("p", { class: "actions" }, "Show ", periods),
-      views.some((view) => view.uses.length || view.copies.length || view.deliveries.length) ? null : el("p", { class: "lead" }, "Your node has no record of any step or partner reading this asset in this period. It can't see who collects an export from your data stores."),
+      views.some((view) => view.uses.length || view.copies.length || view.deliveries.length || view.unconfirmed_deliveries.length) ? null : el("p", { class: "lead" }, "Your node has no record of any step or partner reading this asset in this period. It can't see who collects an export from your data stores."),
       filled.map((view, index) => [said.others.length > 0 && el("h2", {}, titleOf(view)), renderUses(view, own, said.others.length ? "h3" : "h2", index ? `-${index}` : "")]),
       said.onward.length ? el("h2", {}, "Derived data sent to partners") : null,
       list(said.onward.map((each) => [own(each.asset), ` to ${each.to === "*" ? "all members" : each.to}, most recently on `, time(each.last)]), { id: "onward" }),
@@ -50,8 +50,11 @@ function renderUses(view, own, heading, suffix) {
     list(fetches.map(copied), { id: `fetches${suffix}` }),
     more(view.copies_more),
     view.deliveries.length ? el(heading, {}, "Deliveries") : null,
-    list(view.deliveries.map((each) => [counted(each.versions, "version"), " to ", each.to ? codeName(each.to) : "an unknown destination", ", most recently on ", time(each.last)]), { id: `deliveries${suffix}` }),
+    list(view.deliveries.map((each) => [counted(each.versions, "version"), " to ", each.recipient ? codeName(each.recipient) : "an unknown destination", ", most recently on ", time(each.last), each.to ? [", as ", codeName(each.to)] : null]), { id: `deliveries${suffix}` }),
     more(view.deliveries_more),
+    view.unconfirmed_deliveries.length ? el(heading, {}, "Unconfirmed uploads") : null,
+    list(view.unconfirmed_deliveries.map((each) => ["Possibly sent to ", codeName(each.recipient), " on ", time(each.at), ", as ", codeName(each.to)]), { id: `unconfirmed${suffix}` }),
+    more(view.unconfirmed_deliveries_more),
     view.looks.length ? el(heading, {}, "People who viewed the rows") : null,
     list(view.looks.map((look) => [subject(look.who), ` viewed version ${look.generation}`, look.partition ? [" of partition ", codeName(look.partition)] : null, ", ", time(look.at)]), { id: `looks${suffix}` }),
     more(view.looks_more),

@@ -12,6 +12,7 @@ import pytest
 
 from audit_scenario import read_decision_rows, resign_report, resign_rows
 from comity.node.client.audit_client import AuditClient
+from comity.node.derived_state.locations import get_directory
 from comity.node.maintenance.pruning_plan import open_store, plan_pruning
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.offline_signing import prune_stopped_node
@@ -111,8 +112,8 @@ def test_destination_stays_text_in_the_page_and_the_csv_file(exports):
     page = (exports.folder / "report.html").read_text()
     assert '<b>"' not in page
     assert "<b>\\" not in page
-    # The section on uploads has one table, and the HIPAA template has four that list recipients.
-    assert page.count(html.escape(f"{DESTINATION} (reported by the export job)")) == 5
+    # The HIPAA template has four tables that list recipients.
+    assert page.count(html.escape(f"{get_directory(DESTINATION)} (reported by the export job)")) == 4
     assert "not confirmed: 1." in page
     with (exports.folder / "decisions.csv").open(encoding="utf-8-sig") as file:
         cells = {row["destination"] for row in csv.DictReader(file)}

@@ -15,7 +15,13 @@ import pytest
 from comity.node.audit.log_verdict import LogVerdict
 from comity.node.audit.reason_messages import describe_report_reason
 from comity.node.audit.row_workloads import WORKLOADS_FORMAT
-from comity.node.audit.rows import DELIVERY_FORMAT, PERMIT_USE_FORMAT, READS_FORMAT, STATUS_FORMAT
+from comity.node.audit.rows import (
+    DELIVERY_FORMAT,
+    PERMIT_USE_FORMAT,
+    READS_FORMAT,
+    RECIPIENTS_FORMAT,
+    STATUS_FORMAT,
+)
 from comity.node.audit.statement import CURRENT_FORMAT
 from comity.node.audit.store_gaps import StoreCoverage
 from comity.node.audit.templates import FIRST_OVERLAY_FORMAT, load_templates
@@ -121,6 +127,8 @@ def test_every_phrase_exists_in_each_format_with_placeholders_supplied() -> None
             if key.startswith(("delivery.", "recipients.", "basis.")) and format_version < DELIVERY_FORMAT:
                 continue
             if key.startswith(("read.", "grant.", "ignored.")) and format_version < READS_FORMAT:
+                continue
+            if key.startswith(("upload", "entry.")) and format_version < RECIPIENTS_FORMAT:
                 continue
             names = [name for name in phrases if name.startswith(key)] if is_prefix else [key]
             for name in (*names, *({f"{key}_one"} & phrases.keys())):
