@@ -6,7 +6,10 @@ import pytest
 
 from comity.node.client import NodeError, share_client
 from comity.node.client.share_schemas import FetchRangeRequest
+from comity.node.coalition.coalition_file import read_coalition_file
+from comity.node.coalition.epoch_signing import requires_ballot
 from comity.node.signing import context
+from memory_coalition import BOARD, SOUTH
 from node_barrier import settle
 from sealed_study import RELEASED, SEALED_POLICY, UNSEALED_POLICY, create_sealed_study, fetch_decryption_keys
 from shared_study import create_shared_study
@@ -115,3 +118,19 @@ def test_replaced_draft_stays_signed_until_both_drafts_are_undone(harness, order
     study.institute.comity("coalition", "propose", rival)
     study.institute.comity("coalition", "sign", replacement, "--undo", "--yes")
     study.institute.comity("coalition", "sign", rival, "--undo", "--yes", status=2)
+
+
+def test_unsent_draft_for_a_ballot_can_be_undone(harness):
+    others = [harness.member(name) for name in (SOUTH, BOARD)]
+    study = create_sealed_study(harness, UNSEALED_POLICY, "", *others)
+    upgrade = harness.directory / "upgrade.toml"
+    study.north.comity("coalition", "upgrade", "--ballots", "--out", upgrade)
+    for member in (study.institute, *others):
+        member.comity("coalition", "sign", upgrade)
+    study.north.comity("coalition", "join", upgrade)
+    policy = harness.write_policy_files("study", SEALED_POLICY) / "policy.toml"
+    draft = policy.with_name("next.toml")
+    study.north.comity("policy", "publish", policy, "--out", draft)
+    assert requires_ballot(read_coalition_file(draft).draft)
+    study.north.comity("coalition", "sign", draft, "--undo", "--yes")
+    assert not draft.exists()
