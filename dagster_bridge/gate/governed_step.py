@@ -872,9 +872,11 @@ class GovernedStep(StepLifecycle):
                     ProjectStoreInput(name, partial(measure_declared_location, location)), partition
                 )
         except FileNotFoundError as exc:
-            raise build_input_missing_error(
-                f"{name} was not found at its declared location: {exc}", name
-            ) from exc
+            text = (
+                f"{name} was not found at its declared location: {exc}. Restore the file, or correct its"
+                " `comity/data` metadata."
+            )
+            raise build_input_missing_error(text, name) from exc
 
 
 def look_up_filtered_assets(response: StepResponse, definitions: dg.Definitions | None) -> dict[str, bool]:

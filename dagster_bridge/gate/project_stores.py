@@ -70,10 +70,17 @@ from comity.dagster_bridge.introspection.step_facts import (
 )
 from comity.node.client import CodedReason
 from comity.protocol.bodies.engine_media_types import is_engine_table
+from comity.protocol.serialization.name_escaping import AssetName, quote_asset_for_shell
 from comity.steps.enforcement.obligations import NOT_ENFORCEABLE
 from comity.steps.engines.engine_base import EngineFailedError
 from comity.steps.engines.table import Query
-from comity.steps.lifecycle.errors import ReadRefused, WriteRefused, build_store_error, translate_store_errors
+from comity.steps.lifecycle.errors import (
+    ReadRefused,
+    WriteRefused,
+    build_input_missing_error,
+    build_store_error,
+    translate_store_errors,
+)
 from comity.steps.lifecycle.output import InPlaceOutputWriter
 from comity.steps.lifecycle.saved_output import mark_errors_after_append
 from comity.steps.lifecycle.versions import NewVersion
@@ -137,8 +144,18 @@ class ProjectStores:
             load_from_location = partial(self._load_verified, step, manager, context, key)
             value = load_partner_asset(step, manager, context, key, load_from_location)
         else:
-            with name_unrecorded_partitions(step):
-                value = self._load_verified(step, manager, context, key)
+            try:
+                with name_unrecorded_partitions(step):
+                    value = self._load_verified(step, manager, context, key)
+            except FileNotFoundError as exc:
+                lists = step.own_filter_lists if step is not None else []
+                if all(AssetName.from_id(asset).path != name for asset in lists):
+                    raise
+                text = (
+                    f"The list {name} was not found: {exc}. Restore its file, or correct its location and run"
+                    f" `comity adopt {quote_asset_for_shell(name)}`."
+                )
+                raise build_input_missing_error(text, name) from exc
         if step is None:
             return value
         if dict(step.get_op_outputs(context.step_context)):

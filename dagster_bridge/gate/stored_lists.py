@@ -49,7 +49,7 @@ def inspect_filter_lists(
     definitions: dg.Definitions | None,
     locations: Mapping[str, DataLocation],
 ) -> None:
-    """Add the state of each list in the step's project to its input facts. A matching input counts as verified."""
+    """Add the state of each of a step's lists to its input facts. A matching input counts as verified."""
     graph = context.job_def.asset_layer.asset_graph
     graph = getattr(graph, "source_asset_graph", graph)
     project = ProjectLists(graph, definitions, locations, context.instance, context)
@@ -57,13 +57,16 @@ def inspect_filter_lists(
     for asset in step.own_filter_lists:
         name = AssetName.from_id(asset)
         key = dg.AssetKey(name.unescaped_parts)
-        if not graph.has(key):
-            continue
         recorded = RecordedList(step.client, step.response, asset)
+        if not graph.has(key):
+            step.input_facts.lists[name.path] = recorded.compare(tuple)
+            continue
         slot = AssetPartitionKey(name.path, "")
         if is_list_pending(context, step.response, key, recorded):
             step.input_facts.lists[name.path] = "pending"
-        elif slot not in step.reads:
+        elif slot in step.reads:
+            step.input_facts.lists[name.path] = "matches" if recorded.record.media_type else "unknown"
+        else:
             find_copies = partial(_find_copies, context.log, project, key, recorded)
             step.input_facts.lists[name.path] = recorded.compare(find_copies)
             if recorded.match and not recorded.match.is_sealed and name.path in inputs:

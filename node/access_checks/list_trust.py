@@ -6,6 +6,7 @@ A step uses a list's latest record. It is refused if there is evidence that the 
 - A test wrote the list, or its last update got no permit, failed, or was rolled back.
 - The update of a table that the list is derived from has failed since the list was written.
 - The step's own run is about to write the list, or the step found a stored copy that differs from the record.
+- An earlier step found such a copy, and no step has since found the stored list to match.
 - A step, an adoption, or an inspection found the list's declared location missing or unreadable.
 - The list was last imported with `comity export --list`, but this run of the command didn't import it.
 - The list seems to have been renamed in the code, but not in the policy.
@@ -79,12 +80,16 @@ def require_trusted_lists(
     states = {resolve_asset_id(core, report.asset): report.state for report in reports}
     for asset in sorted(lists):
         for coalition, version in find_latest_list_records(core, asset, realm)[:1]:
-            # An import stores nothing, so its list needn't be at any location.
             state = states.get(asset)
-            if state and not (state == "unreadable" and is_imported_list(coalition, version)):
+            if state in ("differs", "matches"):
+                _remember_comparison(home, version, is_different=state == "differs")
+            # An import stores nothing, so its list needn't be at any location.
+            is_irrelevant = state == "unreadable" and is_imported_list(coalition, version)
+            if state and state != "matches" and not is_irrelevant:
                 raise _build_report_error(coalition, version, state)
             if error := _find_record_error(coalition, version):
                 raise error
+            _require_no_known_difference(coalition, home, version)
             _require_no_failed_update(coalition, home, version)
             _require_not_renamed(coalition, home, version, is_defined=(defined or {}).get(asset))
             _require_right_id_column(coalition, home, version)
@@ -195,7 +200,7 @@ def refresh_list(
 def needs_new_record(core: CoalitionCore, home: NodeDirectory, version: Version) -> bool:
     """Check whether a list has to be recorded again before it is trusted, even if its content hasn't changed."""
     history = _read_history(home, version.body.asset)
-    if version.body.generation in (history.missed_after, *history.lookalikes):
+    if version.body.generation in (history.missed_after, history.differs_from, *history.lookalikes):
         return True
     return _find_record_error(core, version) is not None
 
@@ -254,15 +259,44 @@ def _build_report_error(core: CoalitionCore, version: Version, state: str) -> Re
         hint = "Restore the list's file or table, or let this step read it, and run the step again."
     else:
         message = f"The stored list {name} differs from its record, so the record may be out of date."
-        hint = _advise_refresh(core, version)
-        run = get_producing_run(core, version.body)
-        if run.orchestrator == LIST_IMPORT_ORCHESTRATOR:
-            # An import stores nothing, so another step wrote that copy.
-            hint = "Rerun the step that stored it. If only `--list` maintains the list now, delete the stored copy."
-        elif not run.is_adoption:
-            # Writing the list again would lose the entries that someone added by hand.
-            hint += f" To use the stored list of a Dagster asset instead, run `comity adopt {quote_for_shell(name)}`."
+        hint = _advise_on_difference(core, version)
     return RequestRefusedError(STALE_LIST, message, 409, hint)
+
+
+def _advise_on_difference(core: CoalitionCore, version: Version) -> str:
+    run = get_producing_run(core, version.body)
+    if run.orchestrator == LIST_IMPORT_ORCHESTRATOR:
+        # An import stores nothing, so another step wrote that copy.
+        return (
+            "Rerun the step that stored it. If only `--list` maintains the list now, delete the stored copy."
+        )
+    hint = _advise_refresh(core, version)
+    if not run.is_adoption:
+        # Writing the list again would lose the entries that someone added by hand.
+        name = quote_for_shell(format_local_asset_name(core, version.body.asset))
+        hint += " If entries were added by hand, add them to its source first."
+        hint += f" To use the stored list of a Dagster asset instead, run `comity adopt {name}`."
+    return hint
+
+
+def _remember_comparison(home: NodeDirectory, version: Version, *, is_different: bool) -> None:
+    """Save what a step found in a production list's stored copies, for the steps that can't see those copies."""
+    history = _read_history(home, version.body.asset)
+    generation = version.body.generation if is_different else 0
+    if version.header.realm == PRODUCTION and history.differs_from != generation:
+        updated = replace(history, differs_from=generation)
+        write_list_histories(home, read_list_histories(home) | {version.body.asset: updated})
+
+
+def _require_no_known_difference(core: CoalitionCore, home: NodeDirectory, version: Version) -> None:
+    differs_from = _read_history(home, version.body.asset).differs_from
+    if version.header.realm == PRODUCTION and version.body.generation == differs_from:
+        name = format_local_asset_name(core, version.body.asset)
+        message = f"Another step found that the stored list {name} differs from its record, which may be out of date."
+        hint = (
+            f"{_advise_refresh(core, version)} If the change has been undone, rerun the step that found it."
+        )
+        raise RequestRefusedError(STALE_LIST, message, 409, hint)
 
 
 def _require_no_failed_update(core: CoalitionCore, home: NodeDirectory, version: Version) -> None:

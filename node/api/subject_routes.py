@@ -17,7 +17,7 @@ from comity.node.api.context import (
     build_json_response,
     create_role_routes,
 )
-from comity.node.client.list_loss_schemas import ListConfirmationRequest, ListLoss
+from comity.node.client.list_loss_schemas import ListConfirmationRequest, ListExemption, ListLoss
 from comity.node.client.problems import RequestRefusedError, parse_hex_id
 from comity.node.client.subject_index_schemas import (
     IndexedPage,
@@ -29,6 +29,7 @@ from comity.node.client.subject_index_schemas import (
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.filter_lists import is_filter_list
 from comity.node.intents.execution import list_uses
+from comity.node.intents.execution.first_deliveries import exempt_export
 from comity.node.intents.execution.list_indexes import list_compared_indexes
 from comity.node.intents.execution.withdrawal_periods import list_index_salts
 from comity.node.node_dir import data_keys, subject_indexes
@@ -89,6 +90,12 @@ async def list_opt_out_list_losses(at: NodeContextParam) -> Response:
 async def confirm_opt_out_list_loss(at: NodeContextParam, body: ListConfirmationRequest) -> Response:
     """Confirm that entries were removed from an opt-out list intentionally."""
     return await at.call_and_respond(list_uses.confirm_list_loss, at.core, at.dependencies.home, body)
+
+
+@operator_routes.post("/list-exemptions", ListExemption)
+async def exempt_export_from_list(at: NodeContextParam, body: ListExemption) -> Response:
+    """Confirm that an export is meant to be sent without being filtered with a list."""
+    return await at.call_and_respond(exempt_export, at.core, at.dependencies.home, body)
 
 
 def _get_own_start(core: CoalitionCore, start: str) -> VerifiedRecord[Start]:

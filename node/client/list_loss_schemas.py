@@ -1,4 +1,4 @@
-"""Defines the API types for opt-out lists that have lost entries. None of them contains a person's ID."""
+"""Defines the API types for confirmations of a list's lost entries and exempt exports. None contains a person's ID."""
 
 from __future__ import annotations
 
@@ -38,3 +38,12 @@ class ListConfirmationRequest:
     asset: str
     change: str
     """The ID of the change that the operator reviewed."""
+
+
+@dataclass(frozen=True, slots=True)
+class ListExemption:
+    """An operator's confirmation that a list doesn't apply to an export, although it filters a similar one."""
+
+    asset: str
+    """The list's name. In a response, it is the fully qualified asset ID, as is `export`."""
+    export: str

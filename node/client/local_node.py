@@ -43,6 +43,8 @@ ROOT_MARKERS: Final = (".git", "pyproject.toml")
 RULES_FOLDER: Final = "comity"
 POLICY_FILE: Final = "policy.toml"
 """A project has rules if its rules folder contains this file."""
+PUBLISHED_PROJECT_FILE: Final = "published-project.txt"
+"""The file in a node directory that contains the path of the project whose policy was last published."""
 LOCAL_ENVIRONMENT: Final = "preview/local"
 EXTERNAL_DOMAIN: Final = "outside.local.test"
 """The domain of assets that a project only reads. A local node's policies never cover this domain."""

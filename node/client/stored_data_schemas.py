@@ -179,15 +179,15 @@ class InputEvidence:
 
 @dataclass(frozen=True, slots=True)
 class ListReport:
-    """What a step has seen that casts doubt on a filter list's record.
+    """What a step has seen that casts doubt on a filter list's record, or confirms it.
 
     `pending` means that the step's own run writes the list too, but hadn't recorded it in time. `differs` means that
     the stored list doesn't match the record. `unreadable` means that the location that the step's project declares for
-    the list is missing or can't be read.
+    the list is missing or can't be read. `matches` means that the step found the recorded list, and no differing copy.
     """
 
     asset: str
-    state: Literal["pending", "differs", "unreadable"]
+    state: Literal["pending", "differs", "unreadable", "matches"]
 
 
 InspectionStatus: TypeAlias = Literal["matches", "columns_match", "changed", "violates", "unreadable"]

@@ -18,7 +18,7 @@ from typing import Final
 import msgspec
 
 from comity.libraries.data_subjects.subject_index import SubjectSet, build_subject_index
-from comity.node.client.list_loss_schemas import ListConfirmationRequest, ListLoss
+from comity.node.client.list_loss_schemas import ListConfirmationRequest, ListExemption, ListLoss
 from comity.node.client.node_client import NodeClient, _decode_response
 from comity.node.client.permit_values import VALUES_BYTES_MAX, PermitValues, PermitValuesRequest
 from comity.node.client.subject_index_schemas import (
@@ -65,6 +65,11 @@ def fetch_list_losses(client: NodeClient) -> list[ListLoss]:
 def confirm_list_loss(client: NodeClient, request: ListConfirmationRequest) -> ListLoss:
     """Confirm that entries were removed from an opt-out list intentionally, and return the confirmed loss."""
     return client._post("/v1/list-confirmations", request, ListLoss)
+
+
+def exempt_export(client: NodeClient, request: ListExemption) -> ListExemption:
+    """Confirm that an export is meant to be sent without being filtered with a list."""
+    return client._post("/v1/list-exemptions", request, ListExemption)
 
 
 def fetch_permit_values(client: NodeClient, intent: str) -> PermitValues:

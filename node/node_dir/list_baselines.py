@@ -69,6 +69,10 @@ class ListHistory(msgspec.Struct, frozen=True):
     """The ID of a new asset that looks like the list under another name, keyed by the list's generation at the time."""
     missed_after: int = 0
     """The list's generation when its step last got no permit, or one of its sources last failed."""
+    differs_from: int = 0
+    """The generation from which a step found the stored list to differ, unless a step has since found it to match."""
+    exempt_exports: tuple[str, ...] = ()
+    """The IDs of the exports that the list doesn't apply to, as an operator has confirmed."""
 
 
 def read_list_histories(home: NodeDirectory) -> dict[str, ListHistory]:

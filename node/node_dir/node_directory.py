@@ -16,6 +16,7 @@ import msgspec
 
 from comity.libraries.os_utils.process_lock import LOCK_FILE
 from comity.node.client.audit_mode_file import AUDIT_MODE_FILE, AuditModePatterns
+from comity.node.client.local_node import PUBLISHED_PROJECT_FILE
 from comity.node.messages.escaping import quote_for_shell
 from comity.node.node_dir.private_files import InsecurePermissionsError, write_file
 from comity.protocol.errors import ComityError, ConfigError
@@ -105,6 +106,8 @@ class NodeDirectory:
     """The IDs of the credentials and other items that the operator has chosen to let expire."""
     list_baselines = SubPath("list-baselines.json")
     """The versions of each opt-out list that exports used last, with which the node detects lost entries."""
+    published_project = SubPath(PUBLISHED_PROJECT_FILE)
+    """The path of the project whose policy was last published, for export jobs that run in another directory."""
     wildcard_copies = SubPath("given-away")
     """Contains a file for each asset that was copied to partners because it matched a wildcard in `publish`."""
     workers = SubPath("workers")

@@ -65,6 +65,12 @@ def format_toml_value(value: Any) -> str:
     return quote_toml_string(str(value))
 
 
+def format_table_setting(setting: str, key: str, value: str) -> str:
+    """Format a setting whose value is a table with one string, such as `without_listed = { id = "optouts" }`."""
+    is_bare = key.isascii() and key.isidentifier()
+    return f"{setting} = {{ {key if is_bare else quote_toml_string(key)} = {quote_toml_string(value)} }}"
+
+
 def format_utc_timestamp(seconds: int) -> str:
     """Format Unix seconds as a UTC timestamp, such as `2026-03-01T12:00:00Z`."""
     return (_UNIX_EPOCH + timedelta(seconds=seconds)).strftime("%Y-%m-%dT%H:%M:%SZ")

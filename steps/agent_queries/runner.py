@@ -271,7 +271,7 @@ class AgentRunner(Runner):
         if cached is None or cached.cache_key != cache_key:
             return False
         # The node hears of a stale list, and refuses the query, only when an extract is built.
-        if facts.build_list_reports():
+        if any(report.state != "matches" for report in facts.build_list_reports()):
             return False
         return cached.extract.has_current_columns(self._client, job)
 

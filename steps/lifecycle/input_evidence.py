@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from comity.steps.storage.store import Store
 
 ListState: TypeAlias = Literal["matches", "differs", "unreadable", "pending", "unknown"]
-"""What a runner has found out about a filter list. Only `differs` and `pending` are reported to the node."""
+"""What a runner has found out about a filter list. Every state except `unknown` is reported to the node."""
 
 
 @dataclass(slots=True)
@@ -52,6 +52,6 @@ class InputFacts:
     def build_list_reports(self) -> list[ListReport]:
         reports = list[ListReport]()
         for name, state in self.lists.items():
-            if state in ("pending", "differs", "unreadable"):
+            if state != "unknown":
                 reports.append(ListReport(name, state))
         return reports

@@ -1,7 +1,8 @@
 """Compares the stored copies of a filter list with its record.
 
 The node applies a list from its own index, which lacks anyone who was added to the stored list without a record. Each
-runner finds the copies that its project defines, and this module decides what to report about them.
+runner finds the copies that its project defines. This module adds the local file to which the list was written, and
+decides what to report about them all.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
+from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from comity.node.client import NodeClient, NodeError, ReadRequest, ReadResponse, StepResponse
@@ -18,10 +20,16 @@ from comity.protocol.exchange.sidecar import decode_sidecar
 from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.lifecycle.default_store import resolve_store_option
 from comity.steps.lifecycle.errors import ReadRefused, translate_node_error
-from comity.steps.project_stores.stored_content import FILE_MEDIA_TYPE, FOLDER_MEDIA_TYPE, PICKLE_MEDIA_TYPE
+from comity.steps.project_stores.stored_content import (
+    FILE_MEDIA_TYPE,
+    FOLDER_MEDIA_TYPE,
+    PICKLE_MEDIA_TYPE,
+    measure_path,
+)
+from comity.steps.storage.disk.asset_folder import read_own_version, read_sidecar
 from comity.steps.storage.generations import parse_materialization_record
 from comity.steps.storage.interfaces import UNBOUND, FileError, MeasuredVersion
-from comity.steps.tables.formats import UnwritableError
+from comity.steps.tables.formats import MEDIA_TYPES, UnwritableError
 
 if TYPE_CHECKING:
     from comity.steps.lifecycle.input_evidence import ListState
@@ -85,6 +93,28 @@ def iter_store_copies(asset: str, stores: Iterable[Store] | None) -> Iterator[Li
             yield describe_labeled_copy(asset, version.digest, version.size, version.sidecar)
 
 
+def hash_recorded_file(asset: str, record: ReadResponse) -> ListCopy | None:
+    """Hash the local file to which a list was written, or return `None` if this machine has no such file."""
+    if record.dataset is None or record.dataset.namespace != "file":
+        return None
+    path = Path(record.dataset.name)
+    with suppress(OSError, FileError):
+        if record.media_type in _PATH_MEDIA_TYPES:
+            return describe_hashed_copy(measure_path(path), record.media_type) if path.exists() else None
+
+        # A file that Comity wrote itself may be salted or sealed.
+        file = read_own_version(path) if path.is_file() else None
+        if file is None:
+            return None
+        if sidecar := read_sidecar(path):
+            return describe_labeled_copy(asset, file.digest, file.size, sidecar)
+        # In another format, the file is from before the list moved to a store whose location the node doesn't know.
+        suffixes = {f".{name}" for name, media_type in MEDIA_TYPES.items() if media_type == record.media_type}
+        if path.suffix.lower() in suffixes:
+            return ListCopy(file.digest, file.size)
+    return None
+
+
 class RecordedList:
     """A list that a step relies on, given by its ID. The methods raise `StepError` if a request to the node fails.
 
@@ -97,6 +127,7 @@ class RecordedList:
         self._response = response
         self.asset = asset
         self.match: ListCopy | None = None
+        self._has_current_copy = False
 
     @cached_property
     def _cited(self) -> ReadResponse:
@@ -117,24 +148,29 @@ class RecordedList:
         # has no hash.
         if self._response.apart or not self.record.media_type:
             return "unknown"
-        differing = {copy for copy in find_copies() if copy and self._is_unrecorded(copy)}
+        differing = self._find_unrecorded(find_copies)
         # Look again, because another run may have been writing the list, and some views never hash the same twice.
-        if differing and any(
-            copy in differing and self._is_unrecorded(copy) for copy in find_copies() if copy
-        ):
+        if differing and differing & self._find_unrecorded(find_copies):
             self.match = None
             return "unreadable" if differing == {UNREADABLE_COPY} else "differs"
-        return "matches" if self.match else "unknown"
+        return "matches" if self._has_current_copy else "unknown"
 
-    def _is_unrecorded(self, copy: ListCopy) -> bool:
+    def _find_unrecorded(self, find_copies: CopyFinder) -> set[ListCopy]:
+        own_copies = set(filter(None, find_copies()))
+        copies = own_copies | set(filter(None, [hash_recorded_file(self.asset, self.record)]))
+        return {copy for copy in copies if self._is_unrecorded(copy, is_own=copy in own_copies)}
+
+    def _is_unrecorded(self, copy: ListCopy, *, is_own: bool) -> bool:
+        """Check a copy against the node's records. Only one that the runner found itself can become the `match`."""
         if copy == UNREADABLE_COPY:
             return True
         for digest, size in filter(None, ((copy.digest, copy.size), copy.unfiltered)):
-            if self._cited.actuation and self._verify(self._response.intent, digest, size).admitted:
+            is_cited = self._cited.actuation and self._verify(self._response.intent, digest, size).admitted
+            if is_cited and is_own:
                 self.match = copy
-                return False
             # Another run may have recorded a newer version since the permit.
-            if self._verify("", digest, size).admitted:
+            if is_cited or self._verify("", digest, size).admitted:
+                self._has_current_copy = True
                 return False
         if not copy.record:
             return True

@@ -117,9 +117,18 @@ def find_header(rows: NumberedRows, settings: CsvSettings, expected: ExpectedCol
     if not settings.header:
         _require_names_unlike_data(rows, expected)
         _require_no_expected_name_below(rows, expected)
-    if settings.units is None:
+    if settings.units is None and not _starts_with_id(rows, expected):
         _require_no_second_header(rows, is_header_set=bool(settings.header))
     return first
+
+
+def _starts_with_id(rows: NumberedRows, expected: ExpectedColumns) -> bool:
+    """Check whether a list's header has the ID column, and the cell below it has a digit, as in `M-00101`."""
+    if not (expected.is_list and expected.is_required) or len(rows) == 1:
+        return False
+    first_row = rows[1][1]
+    cells = [first_row[index] for index in expected.find_positions(rows[0][1]) if index < len(first_row)]
+    return any(map(str.isdigit, "".join(cells)))
 
 
 def _count_title_rows(rows: NumberedRows, expected: ExpectedColumns) -> int:

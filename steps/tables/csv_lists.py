@@ -49,9 +49,15 @@ class IdColumns:
 
 
 def require_one_header(rows: Iterable[tuple[int, list[str]]], names: Sequence[str], id_position: int) -> None:
-    """Refuse a list that continues with a header whose ID column is elsewhere, as when two files were joined."""
+    """Refuse a list that continues with a header whose ID would be misread, as when two files were joined."""
     id_name = names[id_position].strip().casefold()
     for line, row in rows:
+        # A byte order mark can only have come from the start of another file. It also keeps quotes from being parsed.
+        if row[0].startswith("\ufeff") and row[id_position].strip('\ufeff" ').casefold() == id_name:
+            raise FileFormatError(
+                f"Line {line} of the CSV file is a second header, as when two files are joined.",
+                "Delete that line.",
+            )
         if _NO_DIGIT_OR_ADDRESS.search(row[id_position]):
             others = (*row[:id_position], *row[id_position + 1 :])
             if any(cell.strip().casefold() == id_name for cell in others):

@@ -28,6 +28,7 @@ from comity.node.cli.rules.policy_publishing import (
     with_default_coalition,
 )
 from comity.node.cli.rules.policy_review_dbt import find_dbt_project, list_build_problems
+from comity.node.cli.rules.policy_review_filters import list_filter_advice
 from comity.node.cli.rules.policy_review_writers import WRITER_REASON_PREFIX, add_direct_writers
 from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.invocation import get_running_command, list_active_coalition_files
@@ -765,6 +766,8 @@ def _review_export(out: Console | None, review: _ExportReview, policy: PolicyEdi
         return
     if out is not None:
         _print_export_review(out, review)
+        for line in list_filter_advice(review.export, policy):
+            out.print(line)
     if review.rename_advice and not typer.confirm(f"Is {review.name} a different export?", default=False):
         return
     if review.lacks_entry:

@@ -1,0 +1,151 @@
+"""Stops the first delivery of an export that lacks the list filter of another export with the same source.
+
+A list can legitimately apply to only one recipient, so an operator can exempt the new export. An export that has been
+delivered before is never stopped.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from msgspec.structs import replace
+
+from comity.node.client.list_loss_schemas import ListExemption
+from comity.node.client.problems import RequestRefusedError
+from comity.node.core.core import CoalitionCore
+from comity.node.derived_state.applied_lists import AppliedList, ListTracer
+from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
+from comity.node.derived_state.deliveries import find_route
+from comity.node.derived_state.export_attempts import list_attempts
+from comity.node.derived_state.exports import is_export
+from comity.node.derived_state.filter_lists import (
+    collect_applied_restrictions,
+    find_current_list_obligations,
+    get_filter_list_ids,
+    list_filtered_assets,
+    list_lists_in_use,
+)
+from comity.node.derived_state.versions import CoalitionVersion, Version, list_latest_versions
+from comity.node.messages.escaping import quote_for_shell
+from comity.node.node_dir.list_baselines import ListHistory, read_list_histories, write_list_histories
+from comity.node.node_dir.node_directory import NodeDirectory
+from comity.node.store.state_rows import DeliveryRow
+from comity.protocol.bodies.execution import MaterializationRecord
+from comity.protocol.decision_inputs.column_classes import filter_listed_columns
+from comity.protocol.decision_inputs.value_obligations import FIXED, ONLY_LISTED, resolve_obligation_columns
+from comity.protocol.serialization.identifiers import PRODUCTION
+from comity.protocol.serialization.name_escaping import unescape_column_name
+from comity.protocol.serialization.toml_values import format_table_setting
+
+
+def require_filters_of_source(core: CoalitionCore, home: NodeDirectory, version: Version) -> None:
+    """Refuse a new export that sends the IDs by which another export of its source is filtered, without that list."""
+    tracer = ListTracer(core)
+    asset = version.body.asset
+    if not tracer.lists_in_use or any(each.status == "delivered" for each in list_attempts(core, asset)):
+        return
+    # Deliveries from before 0.9.0 have no attempt.
+    delivered = _list_delivered_assets(core)
+    if asset in delivered:
+        return
+
+    applied = tracer.trace(core, version)
+    applied_lists = {each.asset for each in applied}
+    has_consent_list = any(each.code == ONLY_LISTED for each in applied)
+    histories = read_list_histories(home)
+    for other in _iter_exports_of_source(core, version, delivered, tracer.lists_in_use):
+        for lacking in sorted(tracer.trace(*other)):
+            is_required = lacking.asset in get_filter_list_ids(
+                core, find_current_list_obligations(core, lacking.table)
+            )
+            if not is_required or lacking.asset in applied_lists:
+                continue
+            # People consent to each recipient separately, so another consent list is expected.
+            if lacking.code == ONLY_LISTED and has_consent_list:
+                continue
+            is_exempt = asset in histories.get(lacking.asset, ListHistory()).exempt_exports
+            columns = filter_listed_columns(_list_unmasked_columns(core, version), lacking.columns)
+            if columns and not is_exempt:
+                raise _build_missing_filter_error(core, asset, other[1].body.asset, lacking, min(columns))
+
+
+def exempt_export(core: CoalitionCore, home: NodeDirectory, request: ListExemption) -> ListExemption:
+    """Let an export be delivered for the first time without a list, and return the IDs of both.
+
+    Raises:
+        `RequestRefusedError`: `not_found` if no policy uses the list, or defines the export.
+        `ConfigError`: if the lists' histories can't be read or written.
+    """
+    exemption = ListExemption(resolve_asset_id(core, request.asset), resolve_asset_id(core, request.export))
+    if exemption.asset not in list_lists_in_use(core):
+        message = f"No published policy filters rows with a list named {request.asset}."
+        raise RequestRefusedError("not_found", message, 404, "Check the list's name.")
+    if not is_export(core, exemption.export):
+        message = f"No published policy has an export named {request.export}."
+        raise RequestRefusedError("not_found", message, 404, "Check the name after --exempt.")
+    histories = read_list_histories(home)
+    history = histories.get(exemption.asset, ListHistory())
+    exports = tuple(sorted({*history.exempt_exports, exemption.export}))
+    write_list_histories(home, histories | {exemption.asset: replace(history, exempt_exports=exports)})
+    return exemption
+
+
+def _list_delivered_assets(core: CoalitionCore) -> set[str]:
+    assets = set[str]()
+    for coalition in core.coalitions:
+        ids = [row.version for row in coalition.store.find_all(DeliveryRow)]
+        assets.update(each.body.asset for each in coalition.record_set.get_all(ids, MaterializationRecord))
+    return assets
+
+
+def _iter_exports_of_source(
+    core: CoalitionCore, version: Version, delivered: set[str], lists: set[str]
+) -> Iterator[CoalitionVersion]:
+    """Yield the latest version of each other export that may be filtered, and was read from a version's source."""
+    sources = _list_sources(core, version) - lists
+    candidates = set(delivered)
+    for coalition in core.coalitions.list_active_cores():
+        candidates.update(list_filtered_assets(coalition))
+    for asset in sorted(candidates - {version.body.asset}):
+        if is_export(core, asset):
+            for other in list_latest_versions(core, asset, "", PRODUCTION):
+                if sources & _list_sources(*other):
+                    yield other
+
+
+def _list_sources(core: CoalitionCore, version: Version) -> set[str]:
+    """Return the IDs of a version's inputs and, if `comity export` wrote it, the location of its source."""
+    inputs = core.record_set.get_all(version.body.inputs, MaterializationRecord)
+    sources = {each.body.asset for each in inputs}
+    if route := find_route(core, version.body.intent):
+        sources.add(route.source)
+    return sources
+
+
+def _list_unmasked_columns(core: CoalitionCore, version: Version) -> list[str]:
+    """Return a version's columns, except those whose values were all replaced with the same one."""
+    names = [unescape_column_name(name) for name in version.body.content.columns]
+    masked = set[str]()
+    for obligation in collect_applied_restrictions(core, [version]):
+        if obligation.code == FIXED:
+            masked.update(
+                filter_listed_columns(names, resolve_obligation_columns(obligation.parameters, names))
+            )
+    return [name for name in names if name not in masked]
+
+
+def _build_missing_filter_error(
+    core: CoalitionCore, asset: str, other: str, lacking: AppliedList, column: str
+) -> RequestRefusedError:
+    name = format_local_asset_name(core, asset)
+    list_name = format_local_asset_name(core, lacking.asset)
+    message = (
+        f"{format_local_asset_name(core, other)} has the same source and is filtered with the list {list_name}, but"
+        f" the new export {name} isn't, so it would send the people whom that list excludes."
+    )
+    hint = (
+        f"Add `{format_table_setting(lacking.code, column, list_name)}` to its entry, and run `comity policy publish`."
+        " If the list doesn't apply to this export, have the node's operator run"
+        f" `comity policy confirm-list {quote_for_shell(list_name)} --exempt {quote_for_shell(name)}`."
+    )
+    return RequestRefusedError("export_not_sendable", message, 409, hint)
