@@ -127,6 +127,8 @@ class _ExportReview:
     is_fully_withheld: bool = False
     rename_advice: tuple[str, ...] = ()
     """The lines that explain how to carry over a stricter entry, if the export may have been renamed."""
+    filter_advice: tuple[str, ...] = ()
+    """The lines that suggest the list filters of other entries."""
 
     @property
     def name(self) -> str:
@@ -547,7 +549,9 @@ def _print_other_coalition_reminders(out: Console, undecided: dict[str, list[str
 
 def _build_export_reviews(exports: ExportsResponse, policy: PolicyEditor) -> list[_ExportReview]:
     return [
-        _build_export_review(export, policy) for export in exports.exports if not _is_only_exposed(export)
+        replace(_build_export_review(export, policy), filter_advice=tuple(list_filter_advice(export, policy)))
+        for export in exports.exports
+        if not _is_only_exposed(export)
     ]
 
 
@@ -646,7 +650,7 @@ def _report_undecided_exports(
 
 
 def _print_export_review(out: Console, review: _ExportReview) -> None:
-    out.print("", review.name, *review.rename_advice)
+    out.print("", review.name, *review.rename_advice, *review.filter_advice)
     if review.lacks_entry:
         out.print(
             f"This asset looks like an export ({review.export.sign}), but has no policy entry of its own."
@@ -766,8 +770,6 @@ def _review_export(out: Console | None, review: _ExportReview, policy: PolicyEdi
         return
     if out is not None:
         _print_export_review(out, review)
-        for line in list_filter_advice(review.export, policy):
-            out.print(line)
     if review.rename_advice and not typer.confirm(f"Is {review.name} a different export?", default=False):
         return
     if review.lacks_entry:

@@ -11,6 +11,7 @@ import pytest
 from comity import Asset
 from command_line import run_comity
 from export_shop import VENDOR, build_export_policy, read_sent_rows
+from study_coalitions import BASE
 
 pytestmark = pytest.mark.slow
 FILTER = 'without_listed = { id = "optouts" }'
@@ -27,7 +28,7 @@ def write_list(shop, *ids):
 def publish(shop, vendor=FILTERED, second=None):
     entry = f'[[assets]]\npattern = "*/exports/second"\ndata_class = "outgoing"\n{second}\n' if second else ""
     POLICY_FILE.parent.mkdir(exist_ok=True)
-    POLICY_FILE.with_suffix(".cedar").touch()
+    POLICY_FILE.with_suffix(".cedar").write_text(BASE)
     POLICY_FILE.write_text(build_export_policy(vendor).replace("[[assets]]", f"{entry}[[assets]]", 1))
     shop.node.comity("policy", "publish", "--yes", "--accept-loss")
 
@@ -114,7 +115,7 @@ def test_review_suggests_the_filter_of_another_export(shop):
     shop.start(FILTERED)
     publish(shop)
     shop.export(**SECOND, status=1)
-    assert FILTER in run_comity("policy", "review", "--yes", "--home", shop.node.home).output
+    assert FILTER in run_comity("policy", "review", "--home", shop.node.home, status=1).output
 
 
 def test_unpublished_filter_stops_a_job_in_another_directory(shop, tmp_path):
