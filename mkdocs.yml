@@ -42,12 +42,14 @@ nav:
       - Delta and Iceberg: lakes.md
       - dbt: dbt-command.md
       - How dbt models are restricted: dbt.md
+      - Custom materializations and partial builds: dbt-builds.md
       - Overlapping dbt jobs: dbt-jobs.md
       - dbt on warehouses: dbt-warehouses.md
       - dbt targets and versions: dbt-relations.md
       - Python, Airflow, Prefect: python.md
       - Any command: exec.md
       - Export a table: exporter.md
+      - Recipients and feeds: recipients.md
   - Write rules:
       - Exports and allowlists: exports.md
       - Masking and row filters: masking.md

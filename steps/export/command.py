@@ -30,6 +30,7 @@ from comity.steps.export.file_source import FileSource
 from comity.steps.export.file_urls import FileUrl
 from comity.steps.export.filter_lists import ListImport, build_asset_lease
 from comity.steps.export.mistakes import Expectations
+from comity.steps.export.project import find_export_project
 from comity.steps.export.report import ExportReport
 from comity.steps.export.source import Source, SourceLocation, find_source_record
 from comity.steps.export.staging import ExportLocation, StagedLocation
@@ -212,7 +213,7 @@ class Export:
 
     @property
     def _expectations(self) -> Expectations:
-        lists = [entry.asset for entry in self._options.lists]
+        lists = {entry.asset: entry.id_column for entry in self._options.lists}
         return Expectations(lists, self._source.is_separator_detected, self._options.allows_missing_columns)
 
     def _check_route(self) -> tuple[ExportRoute, list[Asset]]:
@@ -363,7 +364,14 @@ class Export:
         self._show_progress(f"requesting a permit for {name}")
         with (
             run_governed_block(
-                request, code, self._node, options.wait_s, locations, [output], facts, project=Path.cwd()
+                request,
+                code,
+                self._node,
+                options.wait_s,
+                locations,
+                [output],
+                facts,
+                project=find_export_project(self._node),
             ) as step,
             source.open_snapshot(),
         ):

@@ -9,7 +9,6 @@ from __future__ import annotations
 import posixpath
 import secrets
 from dataclasses import replace
-from pathlib import Path
 from typing import Final
 
 from comity.libraries.data_subjects.index_entries import split_entries
@@ -25,6 +24,7 @@ from comity.steps.enforcement.restriction import restrict_table
 from comity.steps.export.command import Export, open_staging_folder, report_file_errors
 from comity.steps.export.filter_lists import ListImport
 from comity.steps.export.mistakes import get_list_name
+from comity.steps.export.project import find_export_project
 from comity.steps.export.report import ExportPreview
 from comity.steps.export.staging import ExportLocation
 from comity.steps.lifecycle import permit_requests
@@ -54,7 +54,7 @@ class DryRun(Export):
             output = ExportLocation(self._asset, folder, self._destination.file_format, self._expectations)
             request, _, _ = self._build_request(self._source, inputs, output, route)
             response = self._predict(request)
-            lifecycle = StepLifecycle(self.client, request, response, project=Path.cwd())
+            lifecycle = StepLifecycle(self.client, request, response, project=find_export_project(self._node))
             output.require_writable(lifecycle)
             permitted, unapplied = _supply_values(lifecycle.require_permitted_output(name, ""), lists)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import chain, product
@@ -15,6 +15,7 @@ from comity.protocol.decision_inputs.column_classes import filter_listed_columns
 from comity.protocol.decision_inputs.setting_names import get_setting_name
 from comity.protocol.decision_inputs.value_obligations import ROW_FILTERS
 from comity.protocol.serialization.name_escaping import AssetName, unescape_asset_names
+from comity.protocol.serialization.toml_values import format_table_setting
 from comity.steps.enforcement.column_names import find_matching_columns, find_replaced_columns
 from comity.steps.enforcement.export_checks import build_personal_data_error, format_column_names
 from comity.steps.enforcement.nested_fields import require_no_unrestrictable_columns
@@ -36,27 +37,32 @@ class Expectations:
     """What the command's options say about the export.
 
     Attributes:
-        lists: The names of the imported lists.
+        lists: The ID column of each imported list, by the list's name.
         is_separator_detected: Whether the source is a CSV file whose separator wasn't specified.
     """
 
-    lists: Collection[str]
+    lists: Mapping[str, str]
     is_separator_detected: bool
     allows_missing_columns: bool
 
 
 def require_lists_used(
-    permitted: PermittedOutput, lists: Collection[str], relied_on: Collection[str]
+    permitted: PermittedOutput, lists: Mapping[str, str], relied_on: Collection[str], columns: list[str]
 ) -> None:
     """Refuse an imported list that filters neither the export nor its source, because its people would be sent."""
     used = sorted({get_list_name(permitted, asset) for asset in relied_on})
-    for name in lists:
-        if name not in used:
-            advice = f"It uses {', '.join(used)}" if used else "Add `without_listed` to its entry"
-            raise build_unwritable_error(
-                "export_not_sendable",
-                f"Its policy doesn't filter it with the imported list {name}. {advice}.",
-            )
+    for name, id_column in lists.items():
+        if name in used:
+            continue
+        text = f"Its policy doesn't filter it with the imported list {name}."
+        if used:
+            text += f" It uses {', '.join(used)}."
+        matches = find_matching_columns(columns, id_column)
+        setting = format_table_setting("without_listed", matches[0] if matches else "ID_COLUMN", name)
+        text += (
+            f" If {name} is an opt-out list, add `{setting}` to the entry, and run `comity policy publish`."
+        )
+        raise build_unwritable_error("export_not_sendable", text)
 
 
 def get_list_name(permitted: PermittedOutput, value: object) -> str:

@@ -147,7 +147,9 @@ class ExportLocation(StagedLocation):
         if self._expected.is_separator_detected:
             require_no_merged_columns(sample, permitted)
         mistakes.require_no_nested_fields(sample.schema, permitted)
-        mistakes.require_lists_used(permitted, self._expected.lists, lifecycle.response.filter_lists)
+        mistakes.require_lists_used(
+            permitted, self._expected.lists, lifecycle.response.filter_lists, sample.column_names
+        )
         mistakes.require_no_duplicate_of_replaced(sample, permitted)
         mistakes.require_no_duplicate_of_withheld(sample, permitted, lifecycle)
         if self._file_format == "csv":

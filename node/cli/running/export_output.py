@@ -91,8 +91,10 @@ def describe_preview(report: ExportReport) -> list[str]:
     if preview.last_delivery is None:
         details.append("No earlier delivery is recorded.")
     else:
+        gained = preview.rows - preview.last_delivery.rows
+        rows = f"{format_count(abs(gained), 'row')} {'more' if gained > 0 else 'fewer'}"
         changes = [
-            f"{preview.rows - preview.last_delivery.rows:+,} rows",
+            rows if gained else "the same number of rows",
             *(f"adds {name}" for name in preview.added_columns),
             *(f"drops {name}" for name in preview.removed_columns),
         ]

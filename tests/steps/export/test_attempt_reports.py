@@ -7,6 +7,7 @@ import pytest
 from comity.node.cli.terminal.progress import ProgressLine
 from comity.node.client.recipient_client import fetch_attempts
 from comity.steps.export import destinations
+from export_destinations import open_destination
 from export_shop import VENDOR
 from study_coalitions import APPROVED, DEFERRED, build_asset_rule
 
@@ -45,6 +46,20 @@ def test_failures_before_the_permit_are_reported_without_credentials(shop):
     attempts = fetch_attempts(shop.node.bridge, "exports/vendor")
     assert len({each.run for each in attempts} - {""}) == 4
     assert "hunter2" not in str(attempts)
+
+
+def test_upload_that_the_server_denies_is_a_failure(shop, tmp_path):
+    shop.start()
+    statuses = []
+
+    def deny_upload(query):
+        return statuses.pop() if statuses and "list-type" not in query else None
+
+    with open_destination("s3", tmp_path, refusal=deny_upload) as destination:
+        statuses.append(403)
+        report = shop.export(to=destination.url, status=1)
+
+    assert (report["has_begun_upload"], list_results(shop)) == (True, [("failed", "file_unusable")])
 
 
 def test_run_that_waits_for_an_approval_reports_nothing(shop):

@@ -14,6 +14,7 @@ import pyarrow.csv
 import pyarrow.parquet as pq
 import pytest
 
+from comity.node.client.recipient_client import fetch_attempts
 from comity.node.dev.processes import build_child_env
 from comity.steps.export.destinations import upload_file
 from comity.steps.export.file_urls import FileUrl
@@ -123,6 +124,12 @@ def test_killed_export_is_not_confirmed_and_a_rerun_delivers_it(node, destinatio
     assert export["version"]
     assert export["delivery"] is None
     assert "delivery not confirmed" in node.run_for_output("why", "exports/vendor")
+    # A small S3 upload is a single request, which is also its commit.
+    (attempt,) = fetch_attempts(node.bridge, "exports/vendor")
+    assert (attempt.status, attempt.cause) == (
+        "unconfirmed",
+        "" if number == signal.SIGKILL else "export_interrupted",
+    )
 
     report = run_export(node, tmp_path, destination.url)
 

@@ -133,9 +133,13 @@ def test_refusal_before_the_commit_removes_the_upload(destination, size):
         raise StepRefused("refused")
 
     digest = hashlib.sha256(data).hexdigest()
+    arrivals = []
     with pytest.raises(StepRefused):
-        upload_file(io.BytesIO(data), digest, FileUrl.parse(destination.url), progress.append, refuse)
+        upload_file(
+            io.BytesIO(data), digest, FileUrl.parse(destination.url), progress.append, refuse, arrivals.append
+        )
 
+    assert arrivals == [destination.url.startswith("sftp:")]
     assert (progress[-1], destination.read_all()) == (size, UNCHANGED)
     assert not destination.list_s3_uploads()
 

@@ -3,6 +3,7 @@
 import sys
 import traceback
 
+import fsspec.config
 import pytest
 
 from comity.protocol.errors import ConfigError
@@ -134,3 +135,23 @@ def test_secret_in_a_driver_error_is_redacted(monkeypatch, variables, text, mess
         raise ValueError(message)
 
     assert SECRET not in "".join(traceback.format_exception(raised.value))
+
+
+@pytest.mark.parametrize(
+    ("settings", "account"),
+    [
+        ({"account_name": "One"}, "one"),
+        ({"account_name": "one", "connection_string": "AccountName=two;AccountKey=a2V5"}, "two"),
+        (
+            {"connection_string": "AccountName=one;BlobEndpoint=https://two.blob.core.windows.net/?sig=x"},
+            "two",
+        ),
+        ({"connection_string": "AccountName=one;BlobEndpoint=http://127.0.0.1:10000/two"}, "two"),
+        ({"account_name": "one", "account_host": "blobs.example"}, "blobs.example"),
+    ],
+)
+def test_azure_destination_has_the_account_that_the_driver_would_use(monkeypatch, settings, account):
+    monkeypatch.setitem(sys.modules, "adlfs", sys)
+    monkeypatch.setitem(fsspec.config.conf, "abfs", settings)
+
+    assert FileUrl.parse("az://inbound/a.csv").display == f"az://inbound@{account}/a.csv"
