@@ -27,7 +27,7 @@ from comity.node.signing.owner_records import sign_owner_policy
 from comity.protocol.bodies.governance import Taxonomy
 from comity.protocol.serialization.envelope import SignedRecord
 
-AUTOMATION_SUBJECT: Final = "automation/dagster"
+AUTOMATION_SUBJECT: Final = "automation/pipeline"
 
 
 @dataclass(frozen=True, slots=True)

@@ -150,7 +150,7 @@ def step(  # noqa: PLR0913  # every option has a default and is keyword-only
             step waits only for the first votes, for up to 5 seconds.
         home: The node directory. Defaults to `COMITY_HOME`, a worker's environment variables, or a local node.
         credential: An automation credential's ID, or a preview such as `preview/pr-12` (see also `COMITY_PREVIEW`).
-            Defaults to the node's credential, which `comity init` names `automation/dagster`.
+            Defaults to the node's credential, which `comity init` names `automation/pipeline`.
         ticket: A person's or agent's launch ticket file, to use instead of a credential. Defaults to `COMITY_TICKET`.
         code_root: The directory of Python files to hash as the step's code. Defaults to the caller's top-level package.
         revision: The commit that the code comes from, which is included in the step's records.

@@ -434,7 +434,7 @@ def _print_additional_coalition_hints(out: Console, signing: SigningContext, fil
         f" --coalition {name}.",
         "A run needs a credential in every coalition that votes on it. Choose an authority class, such as"
         f" {classes}, and issue one:",
-        f"  comity credential issue --coalition {name} --kind automation --node-key --subject automation/dagster"
+        f"  comity credential issue --coalition {name} --kind automation --node-key --subject automation/pipeline"
         " --class CLASS",
         *list_workload_hints(signing),
     )

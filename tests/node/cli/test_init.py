@@ -82,7 +82,7 @@ def test_init_proposes_policy_for_multiple_code_locations(project: Path, tmp_pat
     assert '"*/register"' not in (project / "comity/policy.toml").read_text()
     assert run_comity("policy", "lint", "comity/policy.toml", "--strict", "--home", home).output
     (credential,) = read_coalition_file(NodeDirectory(home).coalition).get_records_by_kind("credential")
-    assert credential.header.name == "spiffe://clinic.example/automation/dagster"
+    assert credential.header.name == "spiffe://clinic.example/automation/pipeline"
     assert f'COMITY_HOME={home}"' in Path(result["service"]).read_text()
 
 

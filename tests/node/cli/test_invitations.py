@@ -287,7 +287,7 @@ def test_two_members_create_coalition_and_third_joins_through_relay(
     study_options = ("--coalition", "study", "--home", institute.path)
     wait_for(lambda: is_connected(institute, clinic))
     assert (
-        "institute.example/automation/dagster"
+        "institute.example/automation/pipeline"
         in run_comity("credential", "list", "--json", *study_options).output
     )
 
