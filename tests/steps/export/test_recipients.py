@@ -195,7 +195,7 @@ def test_feed_is_overdue_after_its_period_and_failed_until_the_next_delivery(sho
 
         # Every view agrees.
         is_troubled = feed.state in ("overdue", "failed")
-        findings = shop.node.comity("node", "doctor", status=None)["findings"]
+        findings = shop.node.comity("node", "doctor", status=None)["checks"]
         warnings = shop.node.comity("why", "exports/rx", status=None)["warnings"]
         assert any(each["check"] == "feeds" and each["verdict"] != "ok" for each in findings) == is_troubled
         assert any(warning["code"] == "feed_problem" for warning in warnings) == is_troubled
