@@ -115,6 +115,7 @@ FILES: Final = (
         r"signed-successors\.json", "copied", "returns", "the organization never signs two successors"
     ),
     FileRetentionRule(r"observed\.json", "copied", "returns"),
+    FileRetentionRule(r"published-project\.txt", "copied", "returns"),
     FileRetentionRule(r"let-end\.json", "copied", "returns"),
     FileRetentionRule(
         r"list-baselines\.json", "copied", "returns", "a restore must not clear a loss", withdrawal="changes"

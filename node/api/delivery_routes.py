@@ -25,6 +25,7 @@ from comity.node.derived_state.deliveries import find_delivery
 from comity.node.derived_state.versions import Version, get_version_record
 from comity.node.intents.execution import attempt_reports, delivery_order
 from comity.node.intents.execution.delivery_observations import record_delivery, require_route
+from comity.node.intents.execution.first_deliveries import require_filters_of_source
 from comity.protocol.serialization.identifiers import PRODUCTION
 
 routes = create_role_routes("bridge")
@@ -59,6 +60,7 @@ async def check_sendable(at: NodeContextParam, body: SendCheckRequest) -> Respon
         try:
             delivery_order.require_no_newer_delivery(core, version)
             delivery_order.require_same_filters(core, version)
+            require_filters_of_source(core, at.dependencies.home, version)
             delivery_order.require_approved_row_count(core, version)
             if body.refuses_emptying:
                 delivery_order.require_not_emptying(core, version)

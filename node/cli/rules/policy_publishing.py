@@ -76,6 +76,7 @@ from comity.node.coalition.shared_policy_file import is_safe_folder_name, regene
 from comity.node.coalition.signed_successors import record_new_draft
 from comity.node.derived_state.list_settings import list_limited_assets
 from comity.node.messages.escaping import quote_for_shell
+from comity.node.node_dir.published_project import remember_published_project
 from comity.node.signing.context import SigningContext, now
 from comity.node.signing.known_names import load_known_members
 from comity.protocol.bodies.governance import AssetRule, Policy
@@ -160,6 +161,7 @@ def publish_project_policy(
         value |= {"epoch": len(current.epochs) - 1, "warnings": value["warnings"] + typos}
         _confirm_despite_warnings(at, recipients.losses, yes=accept_loss)
         _confirm_active_rules(at, signing, value, recipients)
+        remember_published_project(signing.home, files)
         return
     losses += _list_other_signers_losses(signing, draft, [*losses, *concerns])
     concerns += describe_newly_shared_assets(signing, draft)
@@ -185,6 +187,7 @@ def publish_project_policy(
         raise _build_loss_error(at, concerns, policy_paths, taxonomy_file)
     _confirm_despite_warnings(at, concerns, yes=yes or accept_loss)
     recipients.publish(signing)
+    remember_published_project(signing.home, files)
     value["warnings"] += typos
     value |= _activate_or_propose(
         signing, draft, sign_draft(draft, identity, read_card(signing.home.card), now())
