@@ -40,10 +40,12 @@ from comity.protocol.bodies.governance import Policy
 from comity.protocol.decision_inputs.column_classes import PLAIN, ClassifiedColumns
 from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.pooling.records import is_pooled_query_pattern
-from comity.protocol.serialization.name_escaping import unescape_column_name
+from comity.protocol.serialization.name_escaping import escape_column_name, unescape_column_name
 
 CACHED_DECISIONS_MAX: Final = 16
 """The number of cached permits, and of compiled epochs. Versions are read in order, so neighbors share them."""
+INPUTS_CHECKED_MAX: Final = 16
+"""The number of inputs that are read to rule out that a replaced column had a class, which covers a typical join."""
 
 
 class Contents(NamedTuple):
@@ -58,6 +60,8 @@ class Contents(NamedTuple):
     read_from: str = ""
     """For a step that recorded no table, such as an upload, the input that these contents describe."""
     is_sealed: bool = False
+    unclassified_sources: frozenset[str] = frozenset()
+    """The replaced columns whose original values are known to have had no class."""
 
 
 class Authorization(NamedTuple):
@@ -179,14 +183,18 @@ class DisclosureReader:
                 recipients.update(
                     rule.declared_recipient for rule in governance.list_asset_rules(first.asset)
                 )
+        replaced = _find_replaced_columns(permits, first.content.media_type, columns)
         contents = Contents(
             columns,
             frozenset(classes),
-            _find_replaced_columns(permits, first.content.media_type, columns),
+            replaced,
             frozenset(data_classes),
             frozenset(recipients - {""}),
             any(permitted.intent.run.is_adoption for permitted in permits),
             is_sealed=bool(first.seal),
+            unclassified_sources=_find_unclassified_sources(
+                core, row, permits, {name for name, _ in replaced}
+            ),
         )
         return Disclosure(first.asset, contents, tuple(authorizations))
 
@@ -247,6 +255,39 @@ def _find_replaced_columns(
 ) -> frozenset[tuple[str, str]]:
     masks = read_column_masks(permits, media_type, list(map(unescape_column_name, columns)))
     return frozenset((name, mask.label) for name, mask in masks.items() if mask.is_applied)
+
+
+def _find_unclassified_sources(
+    core: CoalitionCore, row: RecordRow, permits: Sequence[PermittedPartition], names: set[str]
+) -> frozenset[str]:
+    """Return those of a version's columns that inherit no class. A record doesn't show that for a replaced column."""
+    if not names:
+        return frozenset()
+    # Collect the names that each column can have in the inputs.
+    origins = {name: {name} for name in names}
+    for permitted in permits:
+        for note in permitted.group.column_notes:
+            if (name := unescape_column_name(note.name)) in origins:
+                origins[name].update(map(unescape_column_name, (*note.sources, *note.copy_of)))
+
+    classified = set[str]()
+    for coalition, found in _iter_counterparts(core, row):
+        version = found.read_body(MaterializationRecord)
+        governance = coalition.record_set.get_governance()
+        if version is None or governance is None or len(version.inputs) > INPUTS_CHECKED_MAX:
+            return frozenset()
+        for input_id in version.inputs:
+            source = coalition.record_set.get(input_id, MaterializationRecord)
+            if source is None or source.header.governance is None:
+                return frozenset()
+            columns = source.body.content.columns or [
+                escape_column_name(name) for name in set[str]().union(*origins.values())
+            ]
+            pairs = classify_columns(
+                governance, source.body.asset, columns, source.header.governance.column_classes
+            )
+            classified.update(name.casefold() for name, _ in pairs)
+    return frozenset(name for name in names if classified.isdisjoint(map(str.casefold, origins[name])))
 
 
 def _find_epoch_at(core: CoalitionCore, at: int) -> bytes:

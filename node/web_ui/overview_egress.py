@@ -130,6 +130,7 @@ def _describe_group(
         "recipient": latest.recipient._asdict() if latest.recipient else None,
         "is_adopted": contents.is_adopted,
         "is_sealed": contents.is_sealed,
+        "unclassified_sources": sorted(contents.unclassified_sources),
         "read_from": contents.read_from,
         "allowed": allowed,
         "allowed_count": len(group),
@@ -189,10 +190,11 @@ def _list_recipients(detail: dict[str, Any]) -> list[tuple[str, str, str]]:
 def _list_replaced_personal_columns(row: dict[str, Any]) -> list[str]:
     """List the replaced columns that concern people. A pseudonym always does, whereas a masked price doesn't."""
     suspected = list_possibly_personal_columns(row["asset"], list(row["replaced"]))
+    impersonal = set(row["unclassified_sources"]).difference(row["classed"], suspected)
     return [
         name
         for name, labels in row["replaced"].items()
-        if name in row["classed"] or name in suspected or REPLACEMENT_LABELS[PSEUDONYM] in labels
+        if name not in impersonal or REPLACEMENT_LABELS[PSEUDONYM] in labels
     ]
 
 

@@ -88,7 +88,7 @@ function renderRecipientTotal(data) {
     data.unenforced.length > 0 ||
     data.unknown_periods.length > 0 ||
     data.disclosures_count > data.disclosures.length;
-  const mayBeMore = isPartial || rows.some((row) => !names.has(row.recipient) && !isCoveredByCopies(row));
+  const mayBeMore = isPartial || rows.some((row) => !names.has(row.recipient));
   const value = mayBeMore ? (names.size ? `${names.size} or more` : "Unknown") : names.size;
   /** @type {[number, string][]} */
   const counts = [
@@ -105,14 +105,6 @@ function renderRecipientTotal(data) {
 /** @type {(rows: Json[]) => Set<string>} */
 function collectNames(rows) {
   return new Set(rows.map((row) => row.recipient));
-}
-
-/**
- * Check whether a row only records the writing of an export, whose copies to partners have their own rows.
- * @param {Json} row
- */
-function isCoveredByCopies(row) {
-  return !row.recipient && row.details.every((/** @type {Json} */ detail) => detail.is_copied);
 }
 
 /** @type {(name: string, href: string, label: string, value: string | number, note: string) => Node} */

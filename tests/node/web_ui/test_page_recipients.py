@@ -137,6 +137,7 @@ async def test_deliveries_are_grouped_by_recipient_or_directory(shop, browser_se
         assert page.locator("#attempts td:nth-child(3)").all_inner_texts() == ["3.csv", "2.csv", "1.csv"]
         for text, section in (("& co", "#found-recipients a[href$='/rxco']"), ("EMAIL", "#found-columns")):
             navigate_to(page, "Overview")
+            page.locator(".totals").wait_for()
             page.fill("#find", text)
             page.press("#find", "Enter")
             page.locator(section).wait_for()
