@@ -48,9 +48,8 @@ def test_replaced_parent_table_is_predicted_unless_it_is_in_audit_mode(built):
 def test_renamed_filtered_model_is_predicted_and_no_other_model_is_blamed(built):
     (built.folder / "models/filtered.sql").unlink()
     built.write(active=SOURCE, feed=select("active", materialized="table"))
-    refused = built.dbt("run", "--select", "active+")
-    assert refused.status
-    assert "Cannot start the step: feed " in refused.output
+    refused = built.dbt("--json", "run", "--select", "active+").expect(1, active="success", feed="error")
+    assert refused.report["models"]["feed"]["causes"] == ["input_without_lineage"]
     built.node.comity("audit-mode", "start", "active", "feed")
     built.dbt("run", "--select", "active+").expect(feed="success")
     assert list_predicted(built) == {"input_without_lineage"}
