@@ -225,10 +225,18 @@ class ModelTracer:
         with suppress(Exception), model.read_committed_state():
             if model.is_metered or model.has_header:
                 lineage = self.trace_without_result(model)
+            elif model.has_pre_hooks and self._reads_missing_table(model):
+                # A post-hook has dropped it, so a trace would give every column the classes of all inputs.
+                lineage = None
             else:
                 lineage = self.trace_built(model, model.find_table_columns(model.stored_rows) or ())
             if lineage is not None:
                 self.remember(model, lineage)
+
+    def _reads_missing_table(self, model: DbtModel) -> bool:
+        tables = _TableColumns(model, self.known)
+        tables.trace()
+        return tables.has_missing
 
     def _list_inputs(self, unique_id: str) -> list[Any]:
         if self._manifest is None:
