@@ -40,7 +40,7 @@ _PUBLISH: Final = f"comity/{RECIPIENTS_FILE}, and run `comity policy publish`"
 def check_step_destination(core: CoalitionCore, request: StepRequest) -> StepRequest:
     """Refuse a step that would take an export to the wrong place, and give a recipient's export its purpose."""
     if request.route is None or not request.outputs:
-        names = [each.asset for each in (*request.outputs, *request.inputs)]
+        names = [output.asset for output in request.outputs] + [entry.asset for entry in request.inputs]
         require_no_recipient(core, (resolve_asset_id(core, name) for name in names))
         return request
     asset = resolve_asset_id(core, request.outputs[0].asset)

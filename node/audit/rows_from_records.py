@@ -461,7 +461,8 @@ class IntentRowBuilder:
         _append_row_text(row, set_delivery_status(row, versions, deliveries, attempts, self.history.wording))
         proofs = self.row_source.proofs.setdefault(row.asset, set())
         for version in versions:
-            proofs.update(record.id for record in deliveries.get(version.id) or attempts.get(version.id, ()))
+            records = deliveries.get(version.id) or attempts.get(version.id) or []
+            proofs.update(record.id for record in records)
 
     def _refine_classes(
         self, row: ReportRow, index: int, decision: StoredRecord, versions: list[StoredRecord]

@@ -27,7 +27,7 @@ _ENTRY_SETTINGS: Final[tuple[tuple[str, Callable[[re.Match[str]], str]], ...]] =
     (r"--(from|to|table|source-asset|list|id-column)(?![\w-])", lambda match: f"`{_ENTRY_KEYS[match[1]]}`"),
 )
 """Each pattern of advice in an error, with a function that words it as a setting in `recipients.toml`."""
-_ENTRY_KEYS: Final = {
+_ENTRY_KEYS: Final[Mapping[str, str]] = {
     "from": "from",
     "to": "to",
     "table": "table",
