@@ -9,6 +9,7 @@ from __future__ import annotations
 import threading
 from typing import Any
 
+from comity.libraries.sql_tracing.dbt_manifest import compute_default_asset_name
 from comity.node.client import InputSpec
 from comity.node.client.relation_schemas import InputRelation
 from comity.node.client.stored_data_schemas import BLOCKING_GAPS, Relation
@@ -112,7 +113,16 @@ class InputVersions:
                 parents = set(node.depends_on.nodes) - sources
                 sources |= parents
                 pending += parents
-        return sources
+        return sources | self._find_seeds(sources)
+
+    def _find_seeds(self, ids: set[str]) -> set[str]:
+        """Return the selected seeds that are the same asset as a dbt source among `ids`."""
+        seeds = [key for key in self._plan.models if key.startswith("seed.")]
+        if not seeds:
+            return set()
+        graph = self._manifest.flat_graph
+        names = {compute_default_asset_name(graph["sources"][key]) for key in ids if key in graph["sources"]}
+        return {key for key in seeds if compute_default_asset_name(graph["nodes"][key]) in names}
 
     def _require_recorded_rows(
         self, model: DbtModel, parent: str, relation: Relation, recorded: InputRelation
