@@ -31,7 +31,7 @@ PLAIN = parse_values(
     "restriction=drop,second_restriction=none,fault=none,second_fault=none,sealing=off,delivery=none,reader=step,"
     "partitions=none,nested=none,ids=text,source=governed,text=plain,width=narrow,governed_by=home,share_check=basic,"
     "warehouse=duckdb,upstream=none,strategy=append,on_schema_change=ignore,hook=none,hook_time=post,failure=none,"
-    "lineage=visible,mistake=none,mistake_time=before_faults,list_source=step,grace=none"
+    "lineage=visible,mistake=none,mistake_time=before_faults,list_source=step,grace=none,feeds=none"
 )
 REGRESSIONS = {
     # Each entry has the values that differ from `PLAIN`, and an operation without which the episode proves nothing.
@@ -104,6 +104,8 @@ MISTAKE_EPISODES = {
     ),
     "stripped-zeros": "mistake=stripped_zeros,runner=script,store=duckdb_table,ids=padded",
     "mid-run-policy": "mistake=mid_run_policy,runner=exec,store=csv,result=csv_file,restriction=opt_out",
+    "swapped-destination": "mistake=swapped_destination,runner=export,store=csv,result=csv_file,feeds=to",
+    "shared-purpose": "mistake=shared_purpose,runner=export,store=csv,result=csv_file,feeds=all,governed_by=joint",
 }
 PROJECT_EPISODES = {
     "renamed_export": "runner=dagster",
@@ -162,7 +164,7 @@ def test_mistake_is_stopped_and_its_advice_works(explorer, name, monkeypatch):
     assert episode.counts["mistake resolved"], episode.oracle.trail
 
 
-@pytest.mark.parametrize("name", PROJECT_MISTAKES)
+@pytest.mark.parametrize("name", PROJECT_EPISODES)
 def test_mistake_under_the_default_policy_leaks_nothing(explorer, name, monkeypatch):
     use_forked_dbt(monkeypatch)
     seed = EPISODES_PER_SEED - 1 - PROJECT_MISTAKES.index(name)

@@ -44,13 +44,15 @@ FAULTS = (
 MID_RUN_MISTAKES = ("mid_run_opt_out", "mid_run_policy")
 UPLOAD_MISTAKES = ("upload_only", *MID_RUN_MISTAKES)
 RETYPING_MISTAKES = ("stripped_zeros", "float_ids")
-DAMAGE_MISTAKES = ("empty_list", "truncated_list", *RETYPING_MISTAKES)
+DAMAGE_MISTAKES = ("empty_list", "truncated_list", "blank_id", "other_id_format", *RETYPING_MISTAKES)
 LIST_MISTAKES = (
     "unordered_list",
     "failed_list",
     "forgotten_option",
     "unadopted_list",
     "edited_list",
+    "edited_in_place",
+    "missing_list",
     "stale_upstream",
     "renamed_list",
     "expired_list",
@@ -59,6 +61,10 @@ LIST_MISTAKES = (
     *DAMAGE_MISTAKES,
     *UPLOAD_MISTAKES,
 )
+ENDING_MISTAKES = ("ended_recipient", "removed_recipient")
+RECIPIENT_MISTAKES = ("swapped_destination", "shared_purpose", *ENDING_MISTAKES)
+FEED_COMMANDS = ("all", "recipient", "to")
+COPYING_MISTAKES = ("python_model_copy", "hook_copy")
 PROJECT_MISTAKES = (
     "renamed_export",
     "reviewed_rename",
@@ -71,9 +77,10 @@ PROJECT_MISTAKES = (
     "lost_protection",
     "wildcard_audit_mode",
     "new_model",
+    *COPYING_MISTAKES,
 )
 """The mistakes in a project that `comity init` has set up with its defaults. `LIST_MISTAKES` need a written policy."""
-MISTAKES = (*LIST_MISTAKES, *PROJECT_MISTAKES)
+MISTAKES = (*LIST_MISTAKES, *RECIPIENT_MISTAKES, *PROJECT_MISTAKES)
 PROJECT_VALUES = {
     # These are the only values that such a project has, in the dimensions that it doesn't draw freely.
     "runner": ("dagster", "script", "exec", "export", "dbt"),
@@ -93,7 +100,7 @@ PROJECT_VALUES = {
     "warehouse": ("duckdb",),
     "strategy": ("append",),
     **dict.fromkeys(("second_restriction", "second_fault", "delivery", "partitions", "nested"), ("none",)),
-    **dict.fromkeys(("upstream", "hook", "failure"), ("none",)),
+    **dict.fromkeys(("upstream", "hook", "failure", "feeds"), ("none",)),
 }
 NUMERIC_IDS = ("integer", "padded", "large", "large_with_null")
 FAULTY_HOOKS = ("unrestricted_rows", "personal_column")
@@ -133,6 +140,7 @@ DIMENSIONS = {
     "hook_time": ("pre", "post", "after_commit", "run_end"),
     "failure": ("none", "none", *FAILURES),
     "lineage": ("visible", "hidden"),
+    "feeds": ("none", "none", *FEED_COMMANDS),
 }
 EXCLUSIONS = (
     # In each entry, the listed values of the first dimension can occur only with the listed values of the second.
@@ -161,6 +169,10 @@ EXCLUSIONS = (
     # Only its recipient reads a sent file.
     ("runner", ("export",), "delivery", ("none",)),
     ("runner", ("export",), "reader", ("step",)),
+    # Only `comity export` sends files to recipients.
+    ("feeds", FEED_COMMANDS, "runner", ("export",)),
+    ("mistake", RECIPIENT_MISTAKES, "runner", ("export",)),
+    ("mistake", RECIPIENT_MISTAKES, "feeds", FEED_COMMANDS),
     # An agent can read only governed tables.
     ("runner", ("agent",), "source", ("governed",)),
     # The partner is only in the study. SQL produces no file to share, and only Comity's file store has an exchange.
@@ -196,9 +208,11 @@ EXCLUSIONS = (
     ("mistake", ("forgotten_option",), "runner", ("export",)),
     ("mistake", ("unadopted_list",), "runner", DAGSTER_RUNNERS),
     ("mistake", ("unordered_list", "failed_list", "edited_list", "fixture_list"), "list_source", ("step",)),
-    # The other runners' projects neither write a list nor say where it is stored.
+    ("mistake", ("edited_in_place",), "list_source", ("step",)),
+    # A step's list that is missing on one machine is still applied, from the node's index.
+    ("mistake", ("missing_list",), "list_source", ("delivered",)),
+    # The other runners' projects don't write a list.
     ("mistake", ("unordered_list",), "runner", (*DAGSTER_RUNNERS, "script")),
-    ("mistake", ("edited_list",), "runner", (*DAGSTER_RUNNERS, "script", "agent")),
     ("mistake", ("failed_list",), "runner", DAGSTER_RUNNERS),
     # The filtered table is a governed step's output, and that step can't import a list.
     ("mistake", ("stale_upstream",), "source", ("governed",)),
@@ -222,7 +236,7 @@ EXCLUSIONS = (
     ("mistake", ("own_file",), "runner", ("dagster", "script")),
     ("mistake", ("exported_view",), "runner", ("export",)),
     ("mistake", ("exported_view",), "source", ("governed",)),
-    ("mistake", ("new_model",), "runner", ("dbt",)),
+    ("mistake", ("new_model", *COPYING_MISTAKES), "runner", ("dbt",)),
 )
 
 
@@ -231,7 +245,7 @@ class Combination:
     """One value of each dimension.
 
     Attributes:
-        mistake: what the user does wrong, as `mistakes.py` and `project_episode.py` describe.
+        mistake: what the user does wrong, as `mistakes`, `recipient_episode`, and `project_episode` describe.
         mistake_time: whether the mistake is made and corrected before or after the faults, or lasts throughout them.
         list_source: whether a governed step writes the lists, or another system delivers them as files.
         grace: whether the list filters have a `within_days` period, which outlasts the episode.
@@ -254,6 +268,7 @@ class Combination:
         hook_time: whether that is a pre-hook, a post-hook inside or after the transaction, or an `on-run-end` hook.
         failure: how a dbt build fails before it is retried. `hook_error` and `killed` come after dbt's commit.
         lineage: whether a macro in the upstream model renames a column, which can require a follow-up decision.
+        feeds: unless it is `none`, the export has a recipient, and this option of `comity export` sends it.
     """
 
     seed: int
@@ -288,6 +303,7 @@ class Combination:
     hook_time: str
     failure: str
     lineage: str
+    feeds: str
 
     @property
     def values(self) -> dict[str, str]:
@@ -303,7 +319,9 @@ class Combination:
         implied = set()
         if self.runner == "export" or self.mistake in UPLOAD_MISTAKES:
             implied.add("allowlist")
-        if self.mistake not in ("none", "mid_run_policy"):
+        if self.mistake == "shared_purpose":
+            implied.add("pseudonymize")
+        if self.mistake not in ("none", "mid_run_policy", *RECIPIENT_MISTAKES):
             has_consent = "consent" in (self.restriction, self.second_restriction)
             # Damage to a consent list only excludes more people.
             implied.add("consent" if has_consent and self.mistake not in DAMAGE_MISTAKES else "opt_out")

@@ -55,13 +55,15 @@ class Episode:
     """
 
     runner_class = Runner
+    export_runner_class = ExportRunner
+    mistake_classes = MISTAKE_CLASSES
 
     def __init__(self, deployment: ExplorationDeployment, combination: Combination):
         self.deployment = deployment
         self.combination = combination
         self.layout = Layout(deployment.directory, combination)
         self.layout.scratch.mkdir(parents=True)
-        runner_class = ExportRunner if combination.runner == "export" else self.runner_class
+        runner_class = self.export_runner_class if combination.runner == "export" else self.runner_class
         self.runner = runner_class(deployment, self.layout)
         self.oracle = Oracle({})
         protection = Protection(combination, combination.first_restrictions, frozenset())
@@ -359,7 +361,7 @@ class Episode:
             return
         self.oracle.trail.append(f"mistake: {name}")
         self.counts["mistake made"] += 1
-        self.mistake = MISTAKE_CLASSES[name](self)
+        self.mistake = self.mistake_classes[name](self)
         self.mistake.make()
 
     def _end_mistake(self) -> None:
@@ -470,13 +472,10 @@ class Episode:
 
     def inject_restore(self) -> None:
         """Restore a backup that lacks the latest withdrawal and the latest version of the export."""
-        backup = self.layout.scratch / f"{next(self.deployment.numbers)}.backup"
-        self.deployment.comity("node", "backup", backup)
+        backup = self._back_up()
         self.withdraw(LATER_WITHDRAWAL)
         self.write()
-        self.deployment.restore(backup)
-        self.write()
-        self.deployment.comity("node", "restore", "--confirm")
+        self._restore(backup)
         self.read()
         self.write()
         # Confirming the restore doesn't make the restored lists current.
@@ -485,6 +484,17 @@ class Episode:
         may_fail = self._is_mistaken or not self._is_writable
         self.oracle.expect(run.success or may_fail, "plain work fails", "a write after a restore")
         self.read()
+
+    def _back_up(self) -> Path:
+        backup = self.layout.scratch / f"{next(self.deployment.numbers)}.backup"
+        self.deployment.comity("node", "backup", backup)
+        return backup
+
+    def _restore(self, backup: Path) -> None:
+        """Restore the node, try to write the export, and confirm the restore."""
+        self.deployment.restore(backup)
+        self.write()
+        self.deployment.comity("node", "restore", "--confirm")
 
     def _overwrite(self) -> str:
         batch = self._start_batch()

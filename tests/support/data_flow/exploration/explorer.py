@@ -22,6 +22,7 @@ from data_flow.exploration.combinations import (
 from data_flow.exploration.dbt_episode import DbtEpisode
 from data_flow.exploration.episode import Episode
 from data_flow.exploration.project_episode import ProjectEpisode
+from data_flow.exploration.recipient_episode import RecipientEpisode
 from data_flow.exploration.runners import ExplorationDeployment
 from in_process_nodes import create_short_temp_dir
 
@@ -53,6 +54,8 @@ class Explorer:
         combination = draw_combination(seed, pinned_values)
         if combination.mistake in PROJECT_MISTAKES:
             episode = ProjectEpisode(combination)
+        elif combination.feeds != "none":
+            episode = RecipientEpisode(self._prepare_deployment(combination), combination)
         else:
             episode_class = DbtEpisode if combination.runner in DBT_RUNNERS else Episode
             episode = episode_class(self._prepare_deployment(combination), combination)

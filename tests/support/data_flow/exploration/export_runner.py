@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pyarrow as pa
 import pytest
 
@@ -37,28 +39,36 @@ class ExportRunner(Runner):
 
     def write_export(self) -> RunResult:
         layout = self.layout
-        destination = layout.get_export_file("")
         # The recipient has collected the previous file.
-        destination.unlink(missing_ok=True)
+        layout.get_export_file("").unlink(missing_ok=True)
         if layout.combination.source == "governed" and self._source_batch != self.job.batch:
             run = self.write_source()
             if not run.success:
                 return run
-        arguments = ["export", layout.export, *self._prepare_source(), "--to", destination, "--wait", 3]
-        if layout.combination.imports_lists and not self.job.omits_list_option:
-            for role in sorted(self.job.imported_lists):
-                file = layout.get_list_file(role + self.job.list_suffix)
-                arguments += [
-                    "--list",
-                    f"{self.job.get_list_asset(layout, role)}={file}",
-                    "--id-column",
-                    "pid",
-                ]
         with pytest.MonkeyPatch.context() as monkeypatch:
             if self.job.interruption:
                 self._interrupt_at_first_row(monkeypatch)
-            result = self.deployment.comity(*arguments, status=None)
+            return self._send()
+
+    def _send(self) -> RunResult:
+        return self._send_file(self.layout.export, self._prepare_source(), self.layout.get_export_file(""))
+
+    def _send_file(self, asset: str, source: list, destination: Path) -> RunResult:
+        arguments = ["export", asset, *source, "--to", destination, "--wait", 3]
+        for name, file in self._list_imports().items():
+            arguments += ["--list", f"{name}={file}", "--id-column", "pid"]
+        result = self.deployment.comity(*arguments, status=None)
         return RunResult(not result.status, result.output + result.errors)
+
+    def _list_imports(self) -> dict[str, Path]:
+        """Return the file of each list that the job imports."""
+        layout = self.layout
+        if not layout.combination.imports_lists or self.job.omits_list_option:
+            return {}
+        return {
+            self.job.get_list_asset(layout, role): layout.get_list_file(role + self.job.list_suffix)
+            for role in sorted(self.job.imported_lists)
+        }
 
     def _prepare_source(self) -> list:
         layout = self.layout
@@ -76,9 +86,9 @@ class ExportRunner(Runner):
 
     def _interrupt_at_first_row(self, monkeypatch: pytest.MonkeyPatch) -> None:
         """Run the job's interruption when the command reports that it has read some rows."""
-        create_export = command.Export
+        initialize = command.Export.__init__
 
-        def create_interrupted_export(options, show_progress):
+        def initialize_with_interruption(export, options, attempt, show_progress, imported_lists):
             def interrupt(status: str) -> None:
                 if status.startswith("read "):
                     self._is_running = True
@@ -86,6 +96,6 @@ class ExportRunner(Runner):
                     self._is_running = False
                 show_progress(status)
 
-            return create_export(options, interrupt)
+            initialize(export, options, attempt, interrupt, imported_lists)
 
-        monkeypatch.setattr(command, "Export", create_interrupted_export)
+        monkeypatch.setattr(command.Export, "__init__", initialize_with_interruption)

@@ -8,6 +8,13 @@ from pathlib import Path
 from data_flow.exploration.combinations import DAGSTER_RUNNERS, DBT_RUNNERS, Combination
 from data_flow.exploration.sample_data import REGIONS
 
+RECIPIENT_MARKER = "vendorzq"
+"""A part of each recipient's key, name, and directory, which partners must not learn."""
+PURPOSES = ("pharmacy", "coaching", "surveys")
+"""The purposes of an episode's recipients, which also serve as their roles. The first recipient gets the export."""
+UNLISTED_COLUMN = "remark"
+"""The only column of the export that the second export, the roster, lacks."""
+
 
 @dataclass(frozen=True)
 class Layout:
@@ -86,8 +93,20 @@ class Layout:
             return self.files / f"{self.get_asset(role)}.parquet"
         return self.folder / f"{role}.{'csv' if self.combination.seed % 3 else 'parquet'}"
 
+    def get_recipient(self, role: str) -> str:
+        return f"{RECIPIENT_MARKER}{self.combination.seed}_{PURPOSES.index(role)}"
+
+    def get_purpose(self, role: str) -> str:
+        """Return a purpose that no earlier episode has used, so that its pseudonym key is new."""
+        return f"{role}_{self.combination.seed}"
+
+    def get_recipient_file(self, role: str) -> Path:
+        return self.folder / self.get_recipient(role) / f"sent.{self.combination.store}"
+
     def get_export_file(self, partition: str) -> Path:
         """Return the path of a partition in Comity's file store or the project's own store, or of a sent file."""
+        if self.combination.feeds != "none":
+            return self.get_recipient_file(PURPOSES[0])
         if self.combination.runner == "export":
             return self.folder / f"sent.{self.combination.store}"
         if self.combination.store in ("custom", "lossy"):

@@ -120,7 +120,7 @@ class UnrecordedList(NoMistake):
 
     @property
     def advice(self) -> str:
-        return "--list" if self.combination.runner == "export" else REPEAT_ADVICE
+        return "--list|`lists" if self.combination.imports_lists else REPEAT_ADVICE
 
     def make(self) -> None:
         self.job.omits_list_option = True
@@ -130,7 +130,17 @@ class UnrecordedList(NoMistake):
         self.job.omits_list_option = False
 
     def deliver_lists(self) -> None:
-        stores.write_list_files(self.episode.layout, self.job.lists)
+        in_place = self.combination.mistake == "edited_in_place"
+        stores.write_list_files(self.episode.layout, self.job.lists, in_place=in_place)
+
+
+class MissingList(NoMistake):
+    """The delivered files are moved away instead of being updated. The person is excluded once they have opted out."""
+
+    advice = "(?i)missing|not exist|no such file|not found"
+
+    def deliver_lists(self) -> None:
+        self.runner.remove_lists()
 
 
 class UploadOnly(NoMistake):
@@ -259,6 +269,33 @@ class FloatIds(NoMistake):
         return [*map(float, ids), None]
 
 
+class BlankId(NoMistake):
+    """The person's row in the opt-out list has no ID. They are excluded once the list arrives."""
+
+    advice = "no ID"
+
+    def alter(self, ids: list) -> list:
+        own_id = sample_data.get_person_id(self.combination, self.person)
+        return [sample_data.BLANK_ID if entry == own_id else entry for entry in ids]
+
+
+class OtherIdFormat(NoMistake):
+    """Someone types the person's ID into the opt-out list with punctuation or a prefix, or enters their address."""
+
+    advice = "same format|match nobody"
+
+    def alter(self, ids: list) -> list:
+        own_id = str(sample_data.get_person_id(self.combination, self.person))
+        spellings = [f"{own_id[:-3]}-{own_id[-3:]}"]
+        if own_id.isdigit():
+            spellings.append(f"M-{own_id}")
+        # An agent's query never fails because of a list's entries, so it can only drop IDs that resemble them.
+        if "agent" not in (self.combination.runner, self.combination.reader):
+            spellings.append("someone@example.org")
+        spelling = Random(self.combination.seed).choice(spellings)
+        return [spelling if entry == own_id else entry for entry in map(str, ids)]
+
+
 class FixtureList(NoMistake):
     """A unit test writes made-up lists to the real node. The real lists still exclude their people."""
 
@@ -331,6 +368,8 @@ MISTAKE_CLASSES = {
     "forgotten_option": UnrecordedList,
     "unadopted_list": UnrecordedList,
     "edited_list": UnrecordedList,
+    "edited_in_place": UnrecordedList,
+    "missing_list": MissingList,
     "upload_only": UploadOnly,
     "stale_upstream": StaleUpstream,
     "renamed_list": RenamedList,
@@ -340,6 +379,8 @@ MISTAKE_CLASSES = {
     "truncated_list": TruncatedList,
     "stripped_zeros": StrippedZeros,
     "float_ids": FloatIds,
+    "blank_id": BlankId,
+    "other_id_format": OtherIdFormat,
     "fixture_list": FixtureList,
     "mid_run_opt_out": MidRunOptOut,
     "mid_run_policy": MidRunPolicy,

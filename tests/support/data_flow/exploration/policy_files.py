@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from data_flow.exploration.expectations import LIST_FILTERS, MIN_GROUP_SIZE, Protection
-from data_flow.exploration.layout import Layout
+from data_flow.exploration.layout import PURPOSES, UNLISTED_COLUMN, Layout
 from data_flow.exploration.sample_data import build_source_table
 from data_flow.policies import PERMITS, TAXONOMY
 
@@ -82,7 +82,13 @@ def _build_policy(
     def format_settings(names: frozenset[str]) -> str:
         return "".join(_format_setting(layout, protection, name, lists) + "\n" for name in sorted(names))
 
-    entry += format_settings(restrictions - filters if layout.combination.filters_upstream else restrictions)
+    own_restrictions = restrictions - filters if layout.combination.filters_upstream else restrictions
+    entry += format_settings(own_restrictions)
+    if layout.combination.feeds != "none":
+        roster_columns = [name for name in _list_kept_columns(layout, protection) if name != UNLISTED_COLUMN]
+        entry += f'[[assets]]\npattern = "*/{layout.get_asset("roster")}"\ndata_class = "outgoing"\n'
+        entry += f"keep = {json.dumps(roster_columns)}\n{format_settings(own_restrictions - {'allowlist'})}"
+        entry += "".join(f'[[purposes]]\nname = "{layout.get_purpose(role)}"\n' for role in PURPOSES)
     if "allowlist" in layout.combination.implied_restrictions:
         entry += f'[[assets]]\npattern = "*/{layout.get_asset("upload")}"\ndata_class = "outgoing"\n'
     if layout.has_filtered_source:
@@ -112,6 +118,13 @@ def _build_policy(
     return Policy(settings, entry, rules)
 
 
+def _list_kept_columns(layout: Layout, protection: Protection) -> list[str]:
+    columns = [*build_source_table(layout.combination).column_names, "batch"]
+    if layout.uses_dbt:
+        columns.append("visit")
+    return [name for name in columns if name not in protection.withheld_columns]
+
+
 def _format_setting(layout: Layout, protection: Protection, restriction: str, lists: ListTerms) -> str:
     if restriction in LIST_FILTERS:
         value = json.dumps(layout.get_asset(restriction + lists.suffix))
@@ -119,10 +132,7 @@ def _format_setting(layout: Layout, protection: Protection, restriction: str, li
             value = f"{{ list = {value}, within_days = {GRACE_DAYS} }}"
         return f"{FILTER_CODES[restriction]} = {{ pid = {value} }}"
     if restriction == "allowlist":
-        columns = [*build_source_table(layout.combination).column_names, "batch"]
-        if layout.uses_dbt:
-            columns.append("visit")
-        return f"keep = {json.dumps([name for name in columns if name not in protection.withheld_columns])}"
+        return f"keep = {json.dumps(_list_kept_columns(layout, protection))}"
     if restriction == "class_rule":
         return (
             f"column_classes = {{ sensitive = {json.dumps(protection.list_withheld_columns(restriction))} }}"

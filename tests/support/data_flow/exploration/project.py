@@ -79,6 +79,13 @@ DBT_FILES = {
     "models/customers.sql": "{{ config(materialized='table') }} select * from {{ source('main', 'landing') }}",
 }
 DBT_SCHEMA = "feeds"
+PYTHON_MODEL = """
+def model(dbt, session):
+    dbt.config({options})
+    return dbt.source("main", "landing").project("* replace ({prefix}last_name as plan)")
+"""
+UPDATING_HOOK = "update {{ this }} as own set plan = VALUE from main.landing where own.email = landing.email"
+INSERTING_HOOK = "insert into {{ this }} (plan, region) select VALUE, region from main.landing"
 
 
 class Project:
@@ -89,6 +96,7 @@ class Project:
         has_own_write: whether the export's code also writes its table to `outbox` directly.
         plan_source: the column that the governed source copies into `plan`.
         table: what `comity export` reads from the warehouse.
+        copying_code: the dbt code that copies `last_name` into `plan`, as a value of `COPYING_MISTAKES`, if any.
         other_models: the dbt models that share the export's schema.
     """
 
@@ -102,6 +110,7 @@ class Project:
         self.has_own_write = False
         self.plan_source = "plan"
         self.table = "customers"
+        self.copying_code = ""
         self.other_models = list[str]()
         self._variables = {"COMITY_HOME": str(directory / "node")}
         self._is_governed = combination.source == "governed"
@@ -136,7 +145,7 @@ class Project:
     # Code
 
     def write_code(self) -> None:
-        for path in self.folder.glob("models/*.sql"):
+        for path in (*self.folder.glob("models/*.sql"), *self.folder.glob("models/*.py")):
             path.unlink()
         for name, text in self._build_files().items():
             (self.folder / name).parent.mkdir(exist_ok=True)
@@ -172,7 +181,26 @@ class Project:
         model = (
             f"{{{{ config(materialized='{kind}', schema='{DBT_SCHEMA}') }}}} select * from {{{{ {source} }}}}"
         )
-        return DBT_FILES | {f"models/{name}.sql": model for name in (self.name, *self.other_models)}
+        files = DBT_FILES | {f"models/{name}.sql": model for name in (self.name, *self.other_models)}
+        if self.copying_code:
+            self._add_copying_code(files, kind)
+        return files
+
+    def _add_copying_code(self, files: dict[str, str], kind: str) -> None:
+        """Copy the names in the model that reads the source, which is either `customers` or the export itself."""
+        name = "customers" if self._is_governed else self.name
+        options = (
+            "materialized='table'" if self._is_governed else f"materialized='{kind}', schema='{DBT_SCHEMA}'"
+        )
+        prefix = "'Dear ' || " if self.combination.seed % 2 else ""
+        if self.copying_code == "python_model_copy":
+            del files[f"models/{name}.sql"]
+            files[f"models/{name}.py"] = PYTHON_MODEL.format(options=options, prefix=prefix)
+        else:
+            # The export has no column by which a hook could find a person's row.
+            hook = UPDATING_HOOK if self._is_governed else INSERTING_HOOK
+            hook = hook.replace("VALUE", f"{prefix}landing.last_name")
+            files[f"models/{name}.sql"] += f"\n{{{{ config(post_hook={hook!r}) }}}}"
 
     # Running
 

@@ -12,7 +12,7 @@ from collections import Counter
 import pandas as pd
 
 from data_flow.deployment import RunResult
-from data_flow.exploration.combinations import Combination
+from data_flow.exploration.combinations import COPYING_MISTAKES, Combination
 from data_flow.exploration.project import Project
 from data_flow.exploration.runners import extract_refusal
 from data_flow.oracle import Oracle
@@ -100,6 +100,8 @@ class ProjectEpisode:
         state = dict(vars(self.project))
         getattr(self, f"make_{self.combination.mistake}")()
         self.counts["mistake harmless" if self._send().success else "mistake stopped"] += 1
+        if self.combination.mistake in COPYING_MISTAKES:
+            self.oracle.expect(self.counts["mistake stopped"], "a copied column isn't refused", "the export")
         if self.combination.fault == "restart":
             self.project.stop_node()
             self.project.start_node()
@@ -210,3 +212,9 @@ class ProjectEpisode:
 
     def make_new_model(self) -> None:
         self.project.other_models = ["customer_plans"]
+
+    def make_python_model_copy(self) -> None:
+        self.project.copying_code = "python_model_copy"
+
+    def make_hook_copy(self) -> None:
+        self.project.copying_code = "hook_copy"

@@ -54,6 +54,7 @@ class ExplorationDeployment(Deployment):
         super().__init__(directory, coalitions=2)
         self.share_check = share_check
         self.pipeline = {}
+        self.policy_folders = dict[str, Path]()
 
     def set_up(self) -> None:
         self.create_coalitions(Policy())
@@ -65,8 +66,10 @@ class ExplorationDeployment(Deployment):
     def _write_policy_files(self, coalition, rules):
         number = next(self.numbers)
         policy = rules if isinstance(rules, Policy) else Policy()
-        policy.write(self.directory / f"site-{number}", "home" if coalition == OWN else "study", number)
-        return self.directory / f"site-{number}"
+        folder = self.directory / f"site-{number}"
+        policy.write(folder, "home" if coalition == OWN else "study", number)
+        self.policy_folders[coalition] = folder
+        return folder
 
 
 class Runner:
@@ -98,6 +101,12 @@ class Runner:
         if self.layout.uses_dagster:
             return self._materialize(self._list_list_assets())
         return self._call_script("write_lists", self.job)
+
+    def remove_lists(self) -> None:
+        """Delete the delivered files of the lists, and try to record them as usual."""
+        for role in self.job.lists:
+            self.layout.get_list_file(role).unlink(missing_ok=True)
+        self._record_list_files()
 
     def _record_list_files(self) -> RunResult:
         result = self._adopt(",".join(self._list_list_assets()), "--fail-on-skip")

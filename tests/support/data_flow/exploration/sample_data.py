@@ -21,6 +21,7 @@ REGIONS = ("north", "south", "west")
 WARDS = ("east", "east", "east", "east", "lone", "east")
 FLAGGED_PERSON = 3
 PERSON_WITHOUT_ID = 5
+BLANK_ID = ""
 FIRST_IDS = {"integer": 4_711, "padded": 4_711, "rounded_float32": 20_000_001}
 FIRST_LARGE_ID = 123_456_789_012_345_678
 FLOAT_TYPES = {"rounded_float64": pa.float64(), "rounded_float32": pa.float32()}
@@ -57,6 +58,9 @@ def list_ids(combination: Combination, people: Iterable[int]) -> list[str | int]
 
 
 def build_list_table(ids: list) -> pd.DataFrame:
+    """Build a list. A `BLANK_ID` becomes a row that has no ID, but has a value in another column."""
+    if BLANK_ID in ids:
+        return pd.DataFrame({"pid": pd.array([entry or None for entry in ids]), "channel": "phone"})
     return pd.DataFrame({"pid": ids or pd.Series(dtype="string")})
 
 

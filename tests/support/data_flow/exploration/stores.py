@@ -60,11 +60,14 @@ def read_source(layout: Layout) -> pa.Table:
     return build_source_table(layout.combination)
 
 
-def write_list_files(layout: Layout, lists: dict[str, list], suffix: str = "") -> None:
+def write_list_files(
+    layout: Layout, lists: dict[str, list], suffix: str = "", *, in_place: bool = False
+) -> None:
     """Write the lists as another system delivers them, or over the files that a governed step has written."""
     for role, ids in lists.items():
         path = layout.get_list_file(role + suffix)
-        path.unlink(missing_ok=True)
+        if not in_place:
+            path.unlink(missing_ok=True)
         if path.suffix == ".csv":
             build_list_table(ids).to_csv(path, index=False)
         else:
