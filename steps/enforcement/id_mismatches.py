@@ -151,7 +151,7 @@ def _flag_kinds(written: Any, ids: Any) -> dict[str, Any]:
     kinds = {kind: np.zeros(len(ids), bool) for kind in id_formats.KIND_PATTERNS}
     # Most columns have only digits, which need no regular expression.
     kinds[NUMBER] |= _to_mask(pc.ascii_is_decimal(ids))
-    remaining = np.flatnonzero(_to_mask(pc.not_equal(ids, "")) & ~kinds[NUMBER])
+    remaining: Any = np.flatnonzero(_to_mask(pc.not_equal(ids, "")) & ~kinds[NUMBER])
     for kind, pattern in id_formats.KIND_PATTERNS.items():
         matches = _to_mask(pc.match_substring_regex(ids.take(remaining), pattern))
         kinds[kind][remaining[matches]] = True

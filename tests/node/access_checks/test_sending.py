@@ -874,7 +874,7 @@ def test_rename_and_join_are_refused_in_other_settings(shop, setting):
 def test_list_with_a_note_after_an_id_stops_its_exports(shop, entry):
     shop.start(listed=("1", entry))
     assert list_codes(shop.write, "feed") == STALE
-    shop.write_list("1", "2", "A#12", "1,021", "Mary Jo")
+    shop.write_list("1", "2", "A#12", "1,021")
     assert shop.write("feed") == [3, 4]
 
 
