@@ -149,8 +149,6 @@ class RelationsResponse:
     export_writes: list[RelationWrite] = field(default_factory=list[RelationWrite])
     """The builds into those relations."""
     personal_keys: str = ""
-    """The hex keys of the column names and patterns that the policies make personal in those `defined` assets that are
-    exports.
-    """
+    """The hex keys of the column names and patterns that the policies make personal in any `defined` asset."""
     untraced_keys: dict[str, str] = field(default_factory=dict[str, str])
     """If the request has `defined` assets, the `untraced_keys` of the builds that have any, by dbt's unique ID."""

@@ -134,9 +134,8 @@ class RelationIndex:
         keys = set[bytes]()
         for name, role in response.roles.items():
             asset = resolve_asset_id(self._core, name)
-            if role == "export":
-                keys |= self._find_personal_keys(asset)
-            elif response.export_writes and self._builds.get(asset):
+            keys |= self._find_personal_keys(asset)
+            if role != "export" and response.export_writes and self._builds.get(asset):
                 response.with_record.append(name)
         return replace(response, personal_keys=b"".join(sorted(keys)).hex())
 

@@ -19,6 +19,7 @@ from comity.steps.dbt.follow_up_channel import request_from_step
 from comity.steps.dbt.governed_models import PermitEnforcer
 from comity.steps.dbt.guard import explain_guarded_selection
 from comity.steps.dbt.hook_effects import watch_hooks
+from comity.steps.dbt.hook_writes import protect_exports
 from comity.steps.dbt.inspection import serve_table_requests
 from comity.steps.dbt.inspection_messages import INSPECT_COMMAND
 from comity.steps.dbt.internals import (
@@ -47,6 +48,9 @@ def _import_dbt() -> None:
 def _run_without_permits(plan: DbtPlan, arguments: list[str]) -> None:
     if plan.guard is not None and plan.guard.is_required:
         require_supported_dbt()
+    with suppress(ConfigError):
+        require_supported_dbt()
+        protect_exports(plan, plan.guard.relations if plan.guard is not None else plan.relations)
     tracer = ModelTracer(plan)
     predictor = RefusalPredictor(plan)
 
@@ -80,6 +84,7 @@ def main(arguments: list[str]) -> None:
         else:
             require_supported_dbt()
             watch_hooks(plan)
+            protect_exports(plan, plan.relations)
             follow_up = partial(request_from_step, plan.channel) if plan.channel else None
             run_dbt(arguments[1:], PermitEnforcer(plan, follow_up))
     except ConfigError as exc:

@@ -80,9 +80,10 @@ def record_audit_mode_columns(plan: DbtPlan, predictor: RefusalPredictor, model:
             returned = describe_query_columns(model.engine, model.stored_rows, permitted)
             keys = sorted(model.key_columns)
     refusal = predictor.predict(model)
-    if returned or refusal:
+    copies = predictor.find_copies(model)
+    if returned or refusal or copies:
         with contextlib.suppress(OSError):
             result = ModelResult(model.id, "", 0, "", 0, [], "nothing", [], 0, returned=returned)
             ModelResultsFile(Path(plan.results)).append(
-                replace(result, predicted_refusal=refusal, key_columns=keys)
+                replace(result, predicted_refusal=refusal, key_columns=keys, copies=copies)
             )

@@ -1,4 +1,4 @@
-"""Requests a follow-up decision when a model's compiled SQL shows that a column inherits a class that its permit lacks.
+"""Requests a follow-up decision when a model's compiled SQL or values show that its permit lacks a column's class.
 
 The decision covers all of the step's unrecorded models, because their classes depend on each other. Models that dbt has
 started keep their terms. If the decision doesn't allow that, or doesn't permit the model that needs it, the step stays
@@ -18,6 +18,7 @@ from comity.node.client import (
     NodeError,
     OutputSpec,
     PermittedOutput,
+    StepRequest,
     StepResponse,
 )
 from comity.node.client.column_schemas import SUPERSEDED
@@ -89,11 +90,11 @@ def request_follow_up(
         `StepError`: if the step stays under its earlier permit, and only the traced models must fail.
     """
     unrecorded = step.list_unrecorded_outputs()
-    complete = replace(step.request, outputs=[_declare(spec, traced) for spec in step.request.outputs])
+    complete = declare_columns(step.request, traced)
     request = build_second_intent_request(complete, step.response, unrecorded, step.recorded_outputs, [])
     names = format_truncated_list(sorted(traced))
     log(
-        f"The compiled SQL of {names} renames classified columns. Requesting a follow-up decision.",
+        f"The code of {names} renames or copies classified columns. Requesting a follow-up decision.",
         logging.INFO,
     )
     response = request_second_decision(
@@ -103,6 +104,9 @@ def request_follow_up(
     omitted = _explain_omitted_models(response, unrecorded.keys() - permitted.keys())
     if omitted.keys() >= traced.keys():
         return {name: omitted[name] for name in traced}
+    # A permit that lists its columns doesn't show their classes, so dbt may report a copy that already has its class.
+    if response.intent == step.response.intent and all(map(_are_copies, traced.values())):
+        return {}
     _require_same_work(step, response, permitted, started, columns)
     # dbt hasn't touched these models' tables under the earlier permit, so their starts leave no gap.
     untouched = {_get_name(slot.asset) for slot in unrecorded}.difference(started, traced)
@@ -117,9 +121,24 @@ def request_follow_up(
     return omitted
 
 
+def declare_columns(request: StepRequest, traced: SourcesByModel) -> StepRequest:
+    """Add to a request the traced sources of its models' columns, or the classes of their copied columns."""
+    return replace(request, outputs=[_declare(spec, traced) for spec in request.outputs])
+
+
+def _are_copies(columns: list[ColumnAnnotationSpec]) -> bool:
+    return any(note.classes for note in columns)
+
+
 def _declare(spec: OutputSpec, traced: SourcesByModel) -> OutputSpec:
     if (columns := traced.get(escape_asset_name(spec.asset))) is None:
         return spec
+    if _are_copies(columns):
+        by_name = {note.name: note for note in spec.column_notes}
+        for copy in columns:
+            note = by_name.get(copy.name, copy)
+            by_name[copy.name] = replace(note, classes=sorted({*note.classes, *copy.classes}))
+        return replace(spec, column_notes=list(by_name.values()))
     # Without `model_code`, the existing sources may come from the asset's definition instead of a forecast.
     notes = replace_column_sources(spec.column_notes, columns, keeps_sources=not spec.model_code)
     return replace(spec, column_notes=notes, model_code="")
@@ -232,5 +251,7 @@ def _is_stricter(output: PermittedOutput, before: PermittedOutput) -> bool:
 def describe_failure(error: StepError) -> CodedReason:
     # `comity policy review` learns of an export's personal columns from this cause.
     causes = [cause for cause in error.causes if cause.code == "personal_kept"] or error.causes
-    message = f"A model renames a classified column, so the build needed a follow-up decision. {error}"
+    message = (
+        f"A model renames or copies a classified column, so the build needed a follow-up decision. {error}"
+    )
     return replace(next(iter(causes), CodedReason("columns_undeclared")), message=message)

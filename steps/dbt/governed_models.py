@@ -66,14 +66,14 @@ from comity.steps.dbt.self_test import SelfTest
 from comity.steps.dbt.source_files import SourceFileCheck
 from comity.steps.dbt.stored_failures import find_failure_tables
 from comity.steps.dbt.undeclared_exports import UndeclaredExports
-from comity.steps.dbt.untraced_values import UntracedValues
+from comity.steps.dbt.untraced_values import UntracedValues, annotate_copies, describe_copies
 from comity.steps.enforcement.export_checks import require_allowlist
 from comity.steps.engines.postgresql_statistics import clear_statistics
 from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion
 from comity.steps.tables.formats import UnwritableError, as_sentence
 
-FOLLOW_UPS_MAX: Final = 2
-"""The number of follow-up decisions for one model. Its pre-hooks can change what its query reads."""
+FOLLOW_UPS_MAX: Final = 3
+"""The number of follow-up decisions for one model. Its hooks can change what its query reads, and copy values."""
 _STEP_ENDED: Final = CodedReason(
     "restriction_not_enforceable",
     message="The Dagster step that started dbt didn't respond. Run the step again.",
@@ -220,6 +220,7 @@ class PermitEnforcer:
         if problem:
             self._report_problem(model.id, problem)
             notes = [_PRE_HOOKS_NOTE] if model.has_run_pre_hooks else []
+            notes += filter(None, [self._untraced.drop_exposed_view(model, problem)])
             raise model.build_dbt_error(" ".join([f"Comity: {problem.message}", *notes]))
         if permitted is None:
             raise model.build_dbt_error(
@@ -255,6 +256,7 @@ class PermitEnforcer:
                 )
             if model.has_run_pre_hooks:
                 notes.append(_PRE_HOOKS_NOTE)
+            notes.append(self._untraced.drop_exposed_view(model, exc.cause))
             raise self._record_refusal(model, exc.cause, *notes) from exc
         if not state.has_started:
             state.revision = revision
@@ -398,13 +400,18 @@ class PermitEnforcer:
         with_values = replace(self._plan.models[model.id], values=self._plan.values)
         if copied := self._untraced.remove_copies_after_build(model, with_values):
             raise self._record_refusal(model, copied)
+        if copies := self._untraced.find_internal_copies(model, with_values):
+            cause = describe_copies(copies)
+            self._declare_built_columns(model, UndeclaredSourcesError(cause, annotate_copies(copies)))
+            state.warnings.append(f"{with_values.asset}: {cause.message}")
+        self._report_build(model, self._check_with_follow_ups(model))
+
+    def _check_with_follow_ups(self, model: DbtModel) -> MeasuredVersion:
         while True:
             try:
-                content = self._check_built_model(model)
-                break
+                return self._check_built_model(model)
             except UndeclaredSourcesError as exc:
                 self._declare_built_columns(model, exc)
-        self._report_build(model, content)
 
     def _check_built_model(self, model: DbtModel) -> MeasuredVersion:
         """Return the content to record. An unrestricted model's rows don't have to be readable."""
@@ -469,7 +476,8 @@ class PermitEnforcer:
             self._update_plan(model.id)
             problem = self._plan.stopped.get(model.id)
             state.revision = self._plan.revision
-        if problem is None and not is_unrestricted(self._plan.models[model.id]):
+        # A model that was already restricted is checked against its new permit next.
+        if problem is None and state.unrestricted and not is_unrestricted(self._plan.models[model.id]):
             problem = error.cause
         if problem is not None:
             raise self._record_refusal(

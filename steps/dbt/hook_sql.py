@@ -38,8 +38,9 @@ class HookTarget:
     renamed: tuple[str, str] | None = None
 
     def may_be(self, node: Any) -> bool:
-        """Check whether this could be the table of a dbt model."""
-        return self.name == node.alias.lower() and self.schema in ("", node.schema.lower())
+        """Check whether this could be the table of a dbt model or source. DuckDB accepts a database for a schema."""
+        qualifiers = ("", node.schema.lower(), (node.database or "").lower())
+        return self.name == node.identifier.lower() and self.schema in qualifiers
 
 
 def list_words(text: str) -> list[str]:
@@ -148,5 +149,5 @@ def _describe_target(
     # A list of columns or parameters wraps the name.
     while target is not None and target.key in ("schema", "userdefinedfunction"):
         target = target.this
-    if getattr(target, "key", "") == "table":
+    if target is not None and target.key == "table":
         yield HookTarget(target.db.lower(), target.name.lower(), effect, renamed=renamed)

@@ -28,6 +28,7 @@ from comity.protocol.serialization.identifiers import sha256
 from comity.steps.dbt.known_columns import KnownColumns, remove_quotes
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.plan import DbtPlan, ModelResultsFile
+from comity.steps.engines.lost_classes import compute_matching_hex_keys, split_column_keys
 
 
 class _TableColumns:
@@ -223,15 +224,21 @@ class ModelTracer:
         if model.id not in self._plan.names or model.kind in ("seed", "python"):
             return
         with suppress(Exception), model.read_committed_state():
+            lineage = None
             if model.is_metered or model.has_header:
                 lineage = self.trace_without_result(model)
-            elif model.has_pre_hooks and self._reads_missing_table(model):
-                # A post-hook has dropped it, so a trace would give every column the classes of all inputs.
-                lineage = None
-            else:
+            if lineage is None:
+                if (model.has_pre_hooks or model.has_header) and self._reads_missing_table(model):
+                    # The table is gone, so a trace would give every column the classes of all inputs.
+                    return
                 lineage = self.trace_built(model, model.find_table_columns(model.stored_rows) or ())
-            if lineage is not None:
-                self.remember(model, lineage)
+            # The node can't expand "any column" for a source that has no record.
+            if (permitted := self._plan.predicted.get(model.id)) and permitted.classed:
+                keys = split_column_keys("".join(entry.made for entry in permitted.classed))
+                lineage = self.expand_wildcards(
+                    model, lineage, lambda name: not keys.isdisjoint(compute_matching_hex_keys(name))
+                )
+            self.remember(model, lineage)
 
     def _reads_missing_table(self, model: DbtModel) -> bool:
         tables = _TableColumns(model, self.known)

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
-from comity.node.client import CodedReason, InputSpec, PermittedOutput, SourceManifest
+from comity.node.client import CodedReason, ColumnAnnotationSpec, InputSpec, PermittedOutput, SourceManifest
 from comity.node.client.export_schemas import ReturnedColumns
 from comity.node.client.model_lineage import ModelLineage
 from comity.node.client.permit_values import PermitValues
@@ -120,6 +120,7 @@ class ModelResult:
         revision: The plan's revision when dbt started the model.
         predicted_refusal: In audit mode, why the model would be refused under its predicted permit.
         key_columns: In audit mode, the columns by which dbt matches new rows with existing ones.
+        copies: In audit mode, the annotations for the columns into which untraced code has copied personal values.
     """
 
     model: str
@@ -143,6 +144,7 @@ class ModelResult:
     revision: int = 0
     predicted_refusal: CodedReason | None = None
     key_columns: list[str] = field(default_factory=list[str])
+    copies: list[ColumnAnnotationSpec] = field(default_factory=list[ColumnAnnotationSpec])
 
     @staticmethod
     def from_content(model: str, content: MeasuredVersion) -> ModelResult:
@@ -219,6 +221,7 @@ class ModelResultsFile:
         self._reached_models_path = path.with_suffix(".reached")
         self._selected_models_path = path.with_suffix(".selected")
         self._lineage_path = path.with_suffix(".lineage")
+        self._writes_path = path.with_suffix(".writes")
         self._offset = 0
         self._built: dict[str, ModelResult] = {}
 
@@ -261,6 +264,14 @@ class ModelResultsFile:
         traced = _read_lines(self._lineage_path, ModelLineage)
         self._lineage_path.unlink(missing_ok=True)
         return traced
+
+    def append_predicted_write(self, export: str, cause: CodedReason) -> None:
+        """Record, in audit mode, that a hook's write to an export would be refused."""
+        with open(self._writes_path, "ab", buffering=0, opener=open_private) as file:
+            file.write(msgspec.json.encode((export, cause)) + b"\n")
+
+    def read_predicted_writes(self) -> dict[str, CodedReason]:
+        return dict(_read_lines(self._writes_path, tuple[str, CodedReason]))
 
     def read_latest(self) -> dict[str, ModelResult]:
         """Read any new lines, and return the latest result for each model, keyed by dbt's unique ID.

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 from comity.libraries.sql_tracing.dbt_dialects import ColumnKind
@@ -17,6 +18,7 @@ from comity.libraries.sql_tracing.dbt_manifest import get_dbt_subject_column
 from comity.libraries.sql_tracing.dbt_support import Operation, explain_withheld_key
 from comity.node.client import (
     CodedReason,
+    ColumnAnnotationSpec,
     NodeClient,
     NodeError,
     PermittedOutput,
@@ -29,13 +31,14 @@ from comity.protocol.decision_inputs.column_classes import filter_listed_columns
 from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.dbt.backups import require_private_backups
 from comity.steps.dbt.constraints import require_constraints_met
+from comity.steps.dbt.follow_ups import declare_columns
 from comity.steps.dbt.input_versions import InputVersions
 from comity.steps.dbt.kept_tables import require_current_rows
 from comity.steps.dbt.lost_classes import is_unrestricted
 from comity.steps.dbt.materializations import require_checkable_query, require_checkable_result
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.plain_sql import PlainSql
-from comity.steps.dbt.plan import DbtPlan
+from comity.steps.dbt.plan import DbtPlan, ModelResultsFile
 from comity.steps.dbt.relation_rules import RelationRules
 from comity.steps.dbt.restricting import (
     has_restrictions,
@@ -47,7 +50,7 @@ from comity.steps.dbt.scans import require_pii_scan
 from comity.steps.dbt.self_test import HASH, UPLOAD, SelfTest
 from comity.steps.dbt.step_models import DbtModels, find_unsupported_model
 from comity.steps.dbt.undeclared_exports import UndeclaredExports
-from comity.steps.dbt.untraced_values import UntracedValues
+from comity.steps.dbt.untraced_values import UntracedValues, annotate_copies
 from comity.steps.enforcement.column_names import find_allowed_columns
 from comity.steps.enforcement.export_checks import require_allowlist, require_no_keys_or_ssns
 from comity.steps.enforcement.obligations import NOT_ENFORCEABLE
@@ -86,9 +89,17 @@ class RefusalReporter:
             self._send(name, result.predicted_refusal)
 
     def report_with_traced_lineage(self) -> None:
-        """Save the lineage that the build has traced, and repeat the predictions that depend on it."""
-        if not self._models.save_lineage(self._client):
-            return
+        """Save the traced lineage, repeat the predictions that depend on it or on copies, and report hooks' writes."""
+        results = {name: self._models.get_build_result(name) for name in self._models.ids}
+        copies = {name: result.copies for name, result in results.items() if result and result.copies}
+        if self._models.save_lineage(self._client) or copies:
+            self._request = declare_columns(self._request, copies)
+            self._repeat_predictions()
+        plan = self._models.plan
+        for model, cause in ModelResultsFile(Path(plan.results)).read_predicted_writes().items():
+            self._send(plan.names[model], cause)
+
+    def _repeat_predictions(self) -> None:
         with suppress(NodeError):
             self._client.submit_step(replace(self._request, wait_s=0.0))
             by_name, _ = self._fetch_permits()
@@ -197,6 +208,12 @@ class RefusalPredictor:
                 continue
             break
         return None
+
+    def find_copies(self, model: DbtModel) -> list[ColumnAnnotationSpec]:
+        """Return the annotations that an enforced build would add for an internal model's copies of personal values."""
+        with suppress(Exception):
+            return annotate_copies(self._untraced.find_internal_copies(model, self._plan.predicted[model.id]))
+        return []
 
     def _check_model(self, model: DbtModel, permitted: PermittedOutput) -> None:
         self._inputs.predict_start(model)

@@ -29,6 +29,7 @@ class UntracedModels:
     Attributes:
         inputs: For each untraced node, the nodes that its untraced code can read.
         renamed: For each table, the old and new names of the columns that hooks rename.
+        shared: The tables that the hooks of other nodes write, possibly after the table's own build.
     """
 
     def __init__(self, manifest: Any) -> None:
@@ -37,6 +38,7 @@ class UntracedModels:
         self.tables |= manifest.sources
         self.inputs = defaultdict[str, set[str]](set)
         self.renamed = defaultdict[str, set[tuple[str, str]]](set)
+        self.shared = set[str]()
         self._by_name = defaultdict[str, set[str]](set)
         for key, table in self.tables.items():
             for name in (table.name, table.identifier):
@@ -96,6 +98,7 @@ class UntracedModels:
                 written = self._by_name.get(target.name, set[str]())
             if not written and target.is_certain:
                 self._created[target.name] |= readable
+            self.shared |= written - {node.unique_id}
             for key in written:
                 self._add(key, readable)
                 if target.renamed:

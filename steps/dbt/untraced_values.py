@@ -1,21 +1,24 @@
-"""Compares a dbt export's values with the personal columns that untraced code upstream of it can read.
+"""Compares a dbt model's values with the personal columns that untraced code in or upstream of it can read.
 
-Comity can't tell from the code whether a Python model, a function, or a hook has put personal data into an allowed
-column. Internal models are never refused for that. The node only remembers which of their tables are affected, because
-the rows can outlast the code.
+Comity can't tell from the code whether a Python model, a function, or a hook has put personal data into a column. An
+export with such a copy is refused, and an internal model's record gets the class. The node also remembers which tables
+are affected, because the rows can outlast the code.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Final
 
 from comity.libraries.sql_tracing.dbt_manifest import find_dbt_ancestors, read_dbt_columns
-from comity.node.client import CodedReason, PermittedOutput
+from comity.node.client import CodedReason, ColumnAnnotationSpec, PermittedOutput
+from comity.node.client.problems import format_truncated_list
 from comity.protocol.decision_inputs.column_classes import PERSONAL, filter_listed_columns
+from comity.steps.dbt.materializations import has_side_effects_when_read
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.plan import DbtPlan, ModelResult
 from comity.steps.dbt.quarantine import quarantine_relation
@@ -32,12 +35,15 @@ from comity.steps.engines.lost_classes import (
 from comity.steps.tables.formats import UnwritableError, as_sentence
 
 if TYPE_CHECKING:
-    from comity.steps.enforcement.copy_matching import InputColumn
+    from comity.steps.enforcement.copy_matching import CopyMatch, InputColumn
 
 ORDERED_ROWS_MAX: Final = 100_000
 """The number of rows up to which a column is fetched whole, because order and frequencies are evidence of a copy."""
 DISTINCT_VALUES_MAX: Final = 10_000_000
 """The number of distinct values that are fetched from a longer column. They have to fit in memory."""
+_UNCOMPARED: Final = (
+    "depends on a Python model, function, or hook, and can't be compared with its personal inputs"
+)
 _DATE: Final = re.compile(r"\d{4}-\d\d-\d\d")
 _WORD: Final = re.compile(r"[^\W\d_]{2,}")
 
@@ -50,6 +56,8 @@ class UntracedValues:
         self._manifest = manifest
         self._marked = dict(plan.relations.untraced_keys)
         """The `RelationBuild.untraced_keys` of each model that has them, including this command's builds."""
+        self._with_copies = set[str]()
+        """The models in which this command has found copies."""
 
     @cached_property
     def _untraced(self) -> UntracedModels:
@@ -100,11 +108,57 @@ class UntracedValues:
             return
         try:
             self.require_no_copies(model, permitted, model.subquery)
-        except _CopyError as exc:
-            if getattr(model.get_relation(), "type", "") != "view":
-                raise
-            # The existing view already shows the upstream table's new values.
-            raise UnwritableError(_add_outcome(exc.cause, drop_relation(model))) from None
+        except _CopyError:
+            self._with_copies.add(model.id)
+            raise
+
+    def drop_exposed_view(self, model: DbtModel, cause: CodedReason) -> str:
+        """Drop a refused export's view if it already shows this command's copies, and describe the outcome."""
+        if cause.code != "personal_kept" or self._plan.roles.get(model.id) != "export":
+            return ""
+        if not self._with_copies or self._with_copies.isdisjoint(self._list_upstream(model.id)):
+            return ""
+        return drop_relation(model) if getattr(model.get_relation(), "type", "") == "view" else ""
+
+    def find_internal_copies(self, model: DbtModel, permitted: PermittedOutput) -> dict[str, str]:
+        """Return a phrase for each column of a built internal model that needs the class `personal` but lacks it."""
+        if permitted.export is not None or not (readable := self._find_readable(model)):
+            return {}
+        # If an upstream model was compared after the last write to its table, its classes are traced from there.
+        compared = self._marked.keys() - self._untraced.shared - {model.id}
+        if (self._list_upstream(model.id) - compared).isdisjoint(self._untraced.inputs):
+            return {}
+        with model.read_committed_state():
+            names = self._list_unclassified_columns(model, permitted)
+            # A column stays in `reasons` unless a comparison clears it.
+            reasons = dict.fromkeys(names, _UNCOMPARED)
+            with suppress(EngineFailedError, UnwritableError), _hide_values(model.engine):
+                inputs = list(self._iter_input_columns(model, readable)) if names else []
+                if not sum(each.distinct_count for each in inputs if each.is_classified):
+                    return {}
+                for name in () if has_side_effects_when_read(model) else names:
+                    with suppress(EngineFailedError, UnwritableError), _hide_values(model.engine):
+                        found = _find_copies(model.engine, model.stored_rows, [name], inputs)
+                        del reasons[name]
+                        reasons |= found
+        if set(reasons.values()) - {_UNCOMPARED}:
+            self._with_copies.add(model.id)
+        return reasons
+
+    def _list_unclassified_columns(self, model: DbtModel, permitted: PermittedOutput) -> list[str]:
+        names = model.find_table_columns(model.stored_rows) or []
+        keys = self._list_declared_keys(model.id)
+        for entry in permitted.classed:
+            if entry.column_class == PERSONAL:
+                keys |= split_column_keys(entry.made)
+        names = [name for name in names if model.engine.fold_case(name) not in model.bookkeeping_columns]
+        replaced = find_replaced_columns(names, permitted)
+        return [name for name in names if not _has_key(name, keys) and name not in replaced]
+
+    def _list_declared_keys(self, key: str) -> set[str]:
+        """Return the keys of the columns that a table's `meta` declares as personal."""
+        declared = read_dbt_columns(self._manifest.flat_graph, key, with_sources=False).classes
+        return {compute_column_key_hex(name) for name in declared if declared[name] == PERSONAL}
 
     def remove_copies_after_build(self, model: DbtModel, permitted: PermittedOutput) -> CodedReason | None:
         """Check an export whose query didn't show all of its values, and return the cause if it is refused."""
@@ -131,16 +185,13 @@ class UntracedValues:
         if not names:
             return
         try:
-            with engine.translate_errors("A query failed", hide_values=True):
+            with _hide_values(engine):
                 reasons = _find_copies(engine, rows, names, list(self._iter_input_columns(model, readable)))
         except EngineUnavailableError:
             raise
         except (EngineFailedError, UnwritableError) as exc:
-            reason = (
-                "depends on a Python model, function, or hook, and can't be compared with its personal inputs"
-            )
             raise build_personal_data_error(
-                dict.fromkeys(names, reason), permitted, f" {as_sentence(str(exc))}"
+                dict.fromkeys(names, _UNCOMPARED), permitted, f" {as_sentence(str(exc))}"
             ) from None
         if reasons:
             hint = " If the copy is a mistake, correct that code and rebuild its model instead."
@@ -152,16 +203,15 @@ class UntracedValues:
         upstream = self._list_upstream(model.id)
         keys = self._collect_personal_keys(upstream | readable)
         keys |= split_column_keys(self._plan.relations.personal_keys)
-        for key in sorted(untraced.tables.keys() & (upstream | readable) - {model.id}):
+        # An export's table may be from an earlier build, but a seed's hook can read only the seed itself.
+        skipped = set[str]() if model.kind == "seed" else {model.id}
+        for key in sorted(untraced.tables.keys() & (upstream | readable) - skipped):
             node = untraced.tables[key]
             # Any other table may have an unclassified copy that untraced code has made.
             is_original = node.resource_type in ("source", "seed") and key not in untraced.inputs
             if not (key in readable or is_original) or not (table := _find_table(model.adapter, node)):
                 continue
-            declared = read_dbt_columns(self._manifest.flat_graph, key, with_sources=False).classes
-            own_keys = keys | {
-                compute_column_key_hex(name) for name in declared if declared[name] == PERSONAL
-            }
+            own_keys = keys | self._list_declared_keys(key)
             renamed = {new for old, new in untraced.renamed.get(key, ()) if _has_key(old, own_keys)}
             for name in model.engine.get_column_types(table):
                 is_personal = _has_key(name, own_keys)
@@ -179,6 +229,23 @@ class _CopyError(UnwritableError):
 
 def _add_outcome(cause: CodedReason, outcome: str) -> CodedReason:
     return replace(cause, message=f"{as_sentence(cause.message)} {outcome}")
+
+
+def _hide_values(engine: Engine) -> AbstractContextManager[None]:
+    return engine.translate_errors("A query failed", hide_values=True)
+
+
+def annotate_copies(names: Iterable[str]) -> list[ColumnAnnotationSpec]:
+    return [ColumnAnnotationSpec(name, [PERSONAL]) for name in sorted(names)]
+
+
+def describe_copies(reasons: Mapping[str, str]) -> CodedReason:
+    findings = format_truncated_list([f"`{name}` {reason}" for name, reason in reasons.items()])
+    message = (
+        f"These columns need the class personal: {findings}. If that is a mistake, correct the code. Otherwise,"
+        " declare `meta: {comity: {data_class: personal}}` for each, so that builds need no follow-up decision."
+    )
+    return CodedReason("columns_undeclared", message=message)
 
 
 def _has_key(name: str, keys: set[str]) -> bool:
@@ -223,6 +290,9 @@ def _split_words(cells: Any) -> Any:
     words: list[str] = []
     for value in cells[:ORDERED_ROWS_MAX].drop_null().to_pylist():
         words += (word for word in _WORD.findall(value) if word != value)
+        # A user name or a hyphenated name has more than letters.
+        tokens = (token.strip(",.;:!?()\"'") for token in value.split())
+        words += (token for token in tokens if token != value and not token.isalpha() and _WORD.search(token))
     return pa.array(words, pa.large_string())
 
 
@@ -237,11 +307,17 @@ def _open_column(engine: Engine, table: str, name: str, asset: str, personal_lab
     return column
 
 
-def _find_copies(engine: Engine, rows: str, names: list[str], inputs: list[InputColumn]) -> dict[str, str]:
-    """Return a phrase for each of the columns in `names` that copies a personal input column."""
+def _match_values(
+    name: str, values: Any, inputs: list[InputColumn], sources: list[InputColumn]
+) -> Iterable[CopyMatch]:
     from comity.steps.enforcement.copy_matching import find_copied_columns
     from comity.steps.tables.column_values import LazyColumn
 
+    return find_copied_columns([LazyColumn(name, len(values), lambda: values)], inputs, lambda _: sources)
+
+
+def _find_copies(engine: Engine, rows: str, names: list[str], inputs: list[InputColumn]) -> dict[str, str]:
+    """Return a phrase for each of the columns in `names` that copies a personal input column."""
     reasons: dict[str, str] = {}
     for name in names:
         sources = [each for each in inputs if each.is_classified and each.name.lower() != name.lower()]
@@ -253,8 +329,7 @@ def _find_copies(engine: Engine, rows: str, names: list[str], inputs: list[Input
         # Counts and labels often coincide with personal values, but a whole column of dates rarely does.
         has_dates = any(map(_DATE.match, cells.drop_null()[:1].to_pylist()))
         for values in (cells, _split_words(cells)):
-            column = LazyColumn(name, len(values), lambda values=values: values)
-            for match in find_copied_columns([column], inputs, lambda _, sources=sources: sources):
+            for match in _match_values(name, values, inputs, sources):
                 if match.extent != "doubtful" or has_dates:
                     source = f"`{match.source.name}` in {match.source.asset}"
                     reason = f"has values from {source}, which a Python model, function, or hook can read"

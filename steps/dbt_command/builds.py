@@ -16,6 +16,7 @@ from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.dbt.file_writes import describe_model_code
 from comity.steps.dbt.governed_models import PermitEnforcer
 from comity.steps.dbt.hook_effects import report_hook_effects, watch_hooks
+from comity.steps.dbt.hook_writes import protect_exports
 from comity.steps.dbt.internals import (
     check_parsed_manifest,
     disable_continue_on_error,
@@ -85,6 +86,7 @@ def start_models(task: DbtTask, step: StepLifecycle, models: DbtModels) -> None:
     disable_continue_on_error(task.manifest, task.relations)
     install_enforcement_hooks(enforcer)
     watch_hooks(models.plan, partial(report_hook_effects, step, models.plan))
+    protect_exports(models.plan, models.plan.relations)
 
 
 def check_model_writes(task: DbtTask, step: StepLifecycle, models: DbtModels) -> None:

@@ -9,10 +9,11 @@ from functools import partial
 from typing import Any
 
 from comity.node.client import CodedReason, NodeClient, NodeError, RefusalRequest, StepResponse
-from comity.node.client.relation_schemas import RelationsRequest
+from comity.node.client.relation_schemas import RelationsRequest, RelationsResponse
 from comity.node.client.version_responses import DbtModelReport
 from comity.protocol.errors import ConfigError
 from comity.steps.dbt.exports import record_audit_mode_columns
+from comity.steps.dbt.hook_writes import protect_exports
 from comity.steps.dbt.internals import install_build_observer
 from comity.steps.dbt.interrupts import interrupt_once
 from comity.steps.dbt.mistyped_classes import find_mistyped_classes
@@ -106,7 +107,8 @@ class GovernedRun:
                 stack.callback(self._report_stops, step)
                 self._start(step)
             elif self._names:
-                self._check_unpermitted_models(partial(create_node_client, self._options.node))
+                known = self._check_unpermitted_models(partial(create_node_client, self._options.node))
+                protect_exports(self._models.plan, known)
         except StepError as error:
             self.error = error
             is_final = not {"lease_held", "relation_mismatch"}.isdisjoint(error.codes)
@@ -149,7 +151,7 @@ class GovernedRun:
 
     def _start_without_permits(self, step: StepLifecycle) -> None:
         """Let dbt build ungoverned models and those in audit mode, unless that would replace a protected table."""
-        self._check_unpermitted_models(lambda: step.client)
+        known = self._check_unpermitted_models(lambda: step.client)
         exports = (build_audit_mode_export(step.response, name) for name in self._models.ids)
         self._models.set_audit_plan(filter(None, exports))
         if step.response.in_audit_mode:
@@ -160,16 +162,17 @@ class GovernedRun:
             self._models.load_relations_in_audit_mode(
                 step.client, step.request, self._task.project.models, preview
             )
-            install_build_observer(ModelTracer(self._models.plan, self._task.manifest).trace_in_audit_mode)
             check_model_writes(self._task, step, self._models)
             RefusalReporter(step.client, step.request, self._models).add_permits_to_plan(
                 self._task.project.manifest
             )
+            install_build_observer(ModelTracer(self._models.plan, self._task.manifest).trace_in_audit_mode)
             self._models.plan.stopped.update(find_mistyped_classes(self._models.plan, self._task.manifest))
         predictor = RefusalPredictor(self._models.plan, self._task.manifest)
         install_build_observer(partial(record_audit_mode_columns, self._models.plan, predictor))
+        protect_exports(self._models.plan, known)
 
-    def _check_unpermitted_models(self, get_client: Callable[[], NodeClient]) -> None:
+    def _check_unpermitted_models(self, get_client: Callable[[], NodeClient]) -> RelationsResponse:
         request = RelationsRequest(list(self._models.ids), realm=find_preview(self._options.credential))
         try:
             known = look_up_relations(get_client, self._options.node, request)
@@ -179,6 +182,7 @@ class GovernedRun:
         for model, relation in self._task.relations.items():
             if cause := rules.find_unpermitted_problem(self._names[model], model, relation):
                 raise build_refusal(cause)
+        return known
 
     def find_stop(self, node: Any) -> StepError | None:
         """Return the reason why dbt must not run one of its nodes, or `None` if it may."""

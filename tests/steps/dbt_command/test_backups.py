@@ -165,7 +165,7 @@ def test_build_reports_the_effects_of_its_hooks_on_postgresql(shop, postgresql):
     shop.start()
     assert "readable by vendor" in shop.dbt("build").expect(0).output
     assert run_query("table main.run_log") == [(1,), (2,)]
-    assert inspect_assets(shop, 1)["run_log"]["status"] == "matches"
+    assert inspect_assets(shop, 1)["run_log"]["status"] == "columns_match"
 
     refused = shop.dbt("build").expect(1, repeat_buyers="error", report="success")
     run_query(refused.messages["repeat_buyers"].split("`")[1])

@@ -29,7 +29,7 @@ def test_only_writes_by_hooks_to_unrestricted_models_are_accepted(shop):
     hooks = [
         "insert into {{ ref('run_log') }} values (2)",
         "insert into main.tampered values (2)",
-        "insert into repeat_buyers from repeat_buyers",
+        "delete from repeat_buyers",
     ]
     with (shop.folder / "dbt_project.yml").open("a") as file:
         file.write(f"on-run-end: {json.dumps(hooks)}\n")

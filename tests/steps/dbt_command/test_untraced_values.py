@@ -1,11 +1,14 @@
-"""Tests that an export is compared with the personal columns that Python models, functions, and hooks can read."""
+"""Tests that models are compared with the personal columns that Python models, functions, and hooks can read."""
 
 import json
 import re
 
+import dagster as dg
+import duckdb
 import pytest
 from dagster_dbt.core import resource
 
+from dbt_locations import build_dbt_definitions
 from dbt_shop import select
 from study_coalitions import build_policy_toml
 
@@ -22,6 +25,7 @@ MACRO = """{% macro fill(table) %}{% if execute %}
 FUNCTION = "create or replace macro plan_of(wanted) as (select last_name from raw.people where id = wanted)"
 CREATE_FUNCTION = """{% macro duckdb__scalar_function_sql(name) %}
 create or replace macro {{ name }}(wanted) as {{ model.compiled_code }}{% endmacro %}"""
+CLASSES = '[column_classes]\npersonal = ["last_name", "born"]\n'
 SCRATCH = "create or replace temp table scratch as select id, last_name as plan from raw.people"
 
 
@@ -45,8 +49,7 @@ def start(shop, *exports, governed="*/*"):
 
 def build_policy(exports, more="", governed="*/*"):
     entries = {f"*/{name}": f'outgoing\nkeep = ["id", "plan"]\n{more}' for name in exports}
-    classes = '[column_classes]\npersonal = ["last_name", "born"]\n'
-    return 'closed = ["outgoing"]\n' + build_policy_toml(entries | {governed: "internal"}, more=classes)
+    return 'closed = ["outgoing"]\n' + build_policy_toml(entries | {governed: "internal"}, more=CLASSES)
 
 
 def write_python(shop, name, columns):
@@ -57,6 +60,12 @@ def write_python(shop, name, columns):
 def list_leaking_tables(shop):
     tables = shop.query("select table_name from information_schema.tables where table_schema = 'main'")
     return {name for (name,) in tables if "Zorb" in str(shop.query(f"from {name}"))}
+
+
+def read_predicted_codes(shop):
+    entries = shop.node.comity("audit-mode", "report")["observations"]
+    entries = [entry for entry in entries if entry["in_newest"] and entry["outcome"] == "refuse"]
+    return {entry["asset"].partition("/")[2]: entry["code"] for entry in entries}
 
 
 def write_mistakes(shop):
@@ -106,10 +115,7 @@ def test_audit_mode_predicts_the_refusals(shop, runner, monkeypatch):
 
     assert shop.build(runner)
 
-    entries = shop.node.comity("audit-mode", "report")["observations"]
-    entries = [entry for entry in entries if entry["in_newest"] and entry["outcome"] == "refuse"]
-    codes = {entry["asset"].partition("/")[2]: entry["code"] for entry in entries}
-    assert codes == dict.fromkeys(refused, "personal_kept")
+    assert read_predicted_codes(shop) == dict.fromkeys(refused, "personal_kept")
 
 
 def test_later_command_checks_rows_that_have_outlasted_the_hook(shop):
@@ -123,7 +129,8 @@ def test_later_command_checks_rows_that_have_outlasted_the_hook(shop):
 
     shop.dbt("run", "-s", "feed").expect(1, feed="error")
 
-    shop.dbt("run", "-s", "+feed", "--full-refresh").expect(0)
+    shop.write(hooked=configure(query, materialized="incremental", full_refresh=True))
+    shop.dbt("run", "-s", "+feed").expect(0)
     assert not list_leaking_tables(shop)
 
 
@@ -150,6 +157,15 @@ def test_removes_the_copies_from_an_export_that_is_a_view_or_has_its_own_hook(sh
     shop.dbt("run").expect(1, feed="error", hooked="error")
 
     assert list_leaking_tables(shop) == {"staged", "accounts"}
+
+
+def test_name_with_digits_and_hyphens_is_found_in_a_greeting(shop):
+    start(shop, "feed")
+    shop.query("update raw.people set last_name = last_name || '-Li' || id")
+    shop.write(staged=f"select * from {PEOPLE}", feed=select("greeted"))
+    write_python(shop, "greeted", "id, 'Dear ' || last_name || ',' as plan")
+
+    shop.dbt("run").expect(1, greeted="success", feed="error")
 
 
 def test_dates_in_another_order_count_as_a_copy(shop):
@@ -191,3 +207,136 @@ def test_source_that_a_function_reads_is_in_the_lineage_and_is_compared(shop, ru
 
     assert list_leaking_tables(shop) == {"looked_up"}, shop.read_messages()
     assert "crm/people" in str(shop.node.comity("lineage", "show", "looked_up"))
+
+
+def export_table(shop, table, status=0):
+    """Run `comity export` on a model's table, and return its report and the text of the file."""
+    file = shop.folder.parent / f"{table}.csv"
+    source = ("--from", shop.folder / "shop.duckdb", "--table", table)
+    report = shop.node.comity("export", "sent", *source, "--to", file, status=status)
+    return str(report), file.read_text() if file.exists() else ""
+
+
+@pytest.mark.parametrize("runner", ["command", "dagster"])
+def test_internal_records_have_the_class_of_a_copy_so_comity_export_refuses_it(shop, runner):
+    start(shop, "sent")
+    internal, downstream = write_mistakes(shop)
+
+    if runner == "dagster":
+        assert shop.materialize("build").success
+    else:
+        shop.dbt("build", "--threads", "4").expect(0)
+
+    for table in (*internal, downstream[-1]):
+        report, text = export_table(shop, table, status=1)
+        assert ("personal_kept" in report, text) == (True, "")
+    assert export_table(shop, "harmless")[1].count("annual") == 60
+    (setting,) = set(re.findall(r"`(keep_personal = .*?)`", report))
+    shop.harness.change_policy("home", [shop.node], build_policy(["sent"], setting))
+    assert "Zorb" in export_table(shop, "by_python")[1]
+
+
+@pytest.mark.parametrize("mode", ["enforced", "audit"])
+def test_python_asset_cannot_export_a_copy(shop, mode, monkeypatch):
+    monkeypatch.setattr(resource, "check_output", lambda _: b"installed: 1.11.0", raising=False)
+    start(shop, "by_python_sent", "harmless_sent")
+    shop.write(staged=f"select * from {PEOPLE}")
+    write_python(shop, "by_python", "id, last_name as plan")
+    write_python(shop, "harmless", "id, plan")
+    shop.dbt("parse").expect(0)
+    if mode == "audit":
+        shop.node.comity("audit-mode", "start", "*/**")
+
+    def define_export(table):
+        @dg.asset(name=f"{table}_sent", deps=[table])
+        def export():
+            with duckdb.connect(shop.folder / "shop.duckdb") as database:
+                return database.table(table).df()
+
+        return export
+
+    models = build_dbt_definitions(shop.folder / "target/manifest.json")
+    exports = dg.Definitions(assets=[define_export("by_python"), define_export("harmless")])
+    result = shop.govern(dg.Definitions.merge(models, exports)).execute_in_process(raise_on_error=False)
+
+    if mode == "audit":
+        assert result.success
+        assert read_predicted_codes(shop) == {"by_python_sent": "personal_kept"}
+    else:
+        assert result.get_failed_step_keys() == {"by_python_sent"}
+        assert "keep_personal" in str(result.failure_data_for_node("by_python_sent").error)
+
+
+def test_printed_declaration_replaces_the_follow_up_decision(shop):
+    start(shop, "sent")
+    shop.write(hooked=configure(f"select id, plan from {PEOPLE}", post_hook=COPY))
+    (meta,) = set(re.findall(r"`(meta: .*?)`", shop.dbt("run").expect(0).output))
+    (shop.folder / "models/schema.yml").write_text(
+        f"models: [{{name: hooked, columns: [{{name: plan, {meta}}}]}}]"
+    )
+
+    assert meta not in shop.dbt("run").expect(0).output
+
+    assert not export_table(shop, "hooked", status=1)[1]
+
+
+def test_copy_has_its_class_in_a_seed_and_behind_a_table_that_another_hook_writes(shop):
+    start(shop, "sent")
+    rows = [f"{number},annual,{name}" for number, name in shop.query("select id, last_name from raw.people")]
+    (shop.folder / "seeds/seeded.csv").write_text("\n".join(["id,plan,last_name", *rows]))
+    seed = {"name": "seeded", "config": {"post_hook": "update {{ this }} set plan = last_name"}}
+    (shop.folder / "seeds/seeds.yml").write_text(json.dumps({"seeds": [seed]}))
+    shop.write(
+        hooked=f"select id, plan from {PEOPLE}",
+        writer=select("hooked", post_hook=COPY.replace("{{ this }}", "hooked")),
+        reader=f"{select('hooked')} where exists ({select('writer')})",
+    )
+
+    shop.dbt("build").expect(0)
+
+    for table in ("seeded", "reader"):
+        assert "personal_kept" in export_table(shop, table, status=1)[0]
+
+
+def test_incremental_model_with_listed_columns_keeps_building_with_a_copy(shop):
+    start(shop, "sent")
+    listed = 'internal\ncolumns = { id = "plain", plan = "personal" }'
+    policy = build_policy_toml({"*/hooked": listed, "*/*": "internal"}, more=CLASSES)
+    shop.harness.change_policy("home", [shop.node], policy)
+    shop.write(hooked=configure(f"select id, plan from {PEOPLE}", materialized="incremental", post_hook=COPY))
+
+    for _ in range(2):
+        shop.dbt("run").expect(0)
+
+
+def test_column_that_cannot_be_compared_is_personal(shop):
+    start(shop, "sent")
+    shop.query("create view raw.members as select id, last_name::int as last_name from raw.people")
+    hook = "update {{ this }} set plan = 'monthly' where id in (select id from raw.members)"
+    shop.write(hooked=configure("select 1 as id, 'annual' as plan", post_hook=hook))
+
+    assert "Zorb" not in shop.dbt("run").expect(0).output
+
+    assert "personal_kept" in export_table(shop, "hooked", status=1)[0]
+    shop.harness.change_policy("home", [shop.node], build_policy(["sent"], 'plain = ["id", "plan"]'))
+    assert "monthly" in export_table(shop, "hooked")[1]
+
+
+@pytest.mark.parametrize("runner", ["command", "dagster"])
+def test_audit_mode_predicts_the_refusals_for_a_rename_and_for_unparsed_sql(shop, runner, monkeypatch):
+    monkeypatch.setattr(resource, "check_output", lambda _: b"installed: 1.11.0", raising=False)
+    start(shop, "renamed_feed", "unparsed_feed", "with_header_feed")
+    shop.query("create table raw.members as select id, last_name from raw.people")
+    members = "{{ source('crm', 'members') }}"
+    query = f"select id, last_name as plan from {PEOPLE} where 5! > 1"
+    models = {
+        "renamed": configure(f"from {members}", pre_hook=f"alter table {members} rename last_name to plan"),
+        "unparsed": query,
+        "with_header": configure(query, sql_header="select 1;"),
+    }
+    shop.write(**models, **{f"{name}_feed": select(name) for name in models})
+    shop.node.comity("audit-mode", "start", "*/**")
+
+    assert shop.build(runner)
+
+    assert read_predicted_codes(shop) == {f"{name}_feed": "personal_kept" for name in models}

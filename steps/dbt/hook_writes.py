@@ -1,0 +1,124 @@
+"""Refuses a statement that writes to a dbt export from outside of its own model, where no check would follow.
+
+Macros can compute a table's name, so this module reads each statement just before dbt sends it to the warehouse.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator, Mapping
+from importlib import import_module
+from pathlib import Path
+from typing import Any, Final
+
+from comity.libraries.sql_tracing.dbt_manifest import list_direct_inputs
+from comity.node.client import CodedReason
+from comity.node.client.relation_schemas import RelationsResponse
+from comity.node.client.stored_data_schemas import EXPORT_PROTECTION
+from comity.steps.dbt.hook_sql import find_hook_targets, guess_effect, list_words
+from comity.steps.dbt.internals import get_task_adapter
+from comity.steps.dbt.model import get_dbt_error_class
+from comity.steps.dbt.patching import patch_method
+from comity.steps.dbt.plan import DbtPlan, ModelResultsFile
+from comity.steps.dbt.relation_rules import RelationRules
+from comity.steps.dbt.relations import identify_relation
+from comity.steps.enforcement.obligations import NOT_ENFORCEABLE
+
+_WRITTEN_NAME: Final = re.compile(
+    r"\b(?:into|update|merge|copy|table)\s+(?:only\s+)?(?:[^\s(]+\.)?\W?(\w+)", re.IGNORECASE
+)
+"""Finds the targets in a statement that can't be parsed, which may also mention an export that it only reads."""
+
+
+def protect_exports(plan: DbtPlan, known: RelationsResponse) -> None:
+    """Patch dbt to refuse writes to the exports in `plan` and `known`, and to predict that for those in audit mode."""
+
+    def start_checking(original: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
+        task = arguments["self"]
+        adapter = get_task_adapter(task)
+        check = _WriteCheck(plan, known, adapter, task.manifest)
+        if check.enforced or plan.predicted:
+            patch_method(type(adapter), "execute", check.on_statement)
+        return original()
+
+    patch_method(import_module("dbt.task.run").RunTask, "before_run", start_checking)
+
+
+class _WriteCheck:
+    def __init__(self, plan: DbtPlan, known: RelationsResponse, adapter: Any, manifest: Any) -> None:
+        self._adapter = adapter
+        self._manifest = manifest
+        self._results_path = Path(plan.results)
+        self._predicted = {key for key, permitted in plan.predicted.items() if permitted.export is not None}
+        self.enforced = set[str]()
+        rules = RelationRules(known)
+        for key, node in manifest.nodes.items():
+            if key in plan.models and not plan.in_audit_mode:
+                is_export = plan.models[key].export is not None
+            elif node.is_refable and plan.roles.get(key, "export") == "export":
+                write = rules.find_write(identify_relation(adapter, node))
+                is_export = write is not None and EXPORT_PROTECTION in write.build.protections
+            else:
+                continue
+            if is_export:
+                self.enforced.add(key)
+        exports = sorted(self.enforced | (self._predicted & manifest.nodes.keys()))
+        self._tables = [(key, table) for key in exports for table in self._iter_shown_tables(key)]
+
+    def _iter_shown_tables(self, export: str) -> Iterator[Any]:
+        """Yield an export's node and, if it is a view, the tables whose rows it shows."""
+        queue = [export]
+        for key in queue:
+            node = self._manifest.nodes.get(key) or self._manifest.sources[key]
+            yield node
+            if node.config.get("materialized") == "view":
+                queue.extend(set(list_direct_inputs(self._manifest.flat_graph, key)).difference(queue))
+
+    def on_statement(self, original: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
+        # dbt names a connection after the node that it runs.
+        running = self._manifest.nodes.get(self._adapter.connections.get_thread_connection().name)
+        for export, table in self._iter_writes(str(arguments.get("sql")), running):
+            results = ModelResultsFile(self._results_path)
+            # A view's own check covers what was written to its tables before its build.
+            if table.unique_id != export and export not in results.read_latest():
+                continue
+            cause = _explain_write(self._manifest.nodes[export], table, running)
+            if export in self.enforced:
+                raise get_dbt_error_class()(f"Comity: {cause.message}")
+            results.append_predicted_write(export, cause)
+        return original()
+
+    def _iter_writes(self, sql: str, running: Any) -> Iterator[tuple[str, Any]]:
+        """Yield the ID of each export that a statement would change, with the node whose table it writes."""
+        # A model's own query writes nothing, and is slow to parse.
+        if running is not None and running.is_refable and (query := getattr(running, "compiled_code", None)):
+            sql = sql.replace(query.strip(), "select 1")
+        words = list_words(sql)
+        if guess_effect(words) in (None, "removes"):
+            return
+        text = sql.lower()
+        others = [
+            each for each in self._tables if each[1] is not running and each[1].identifier.lower() in text
+        ]
+        for target in find_hook_targets(sql, self._adapter.type()) if others else ():
+            is_own = running is not None and running.is_refable and target.may_be(running)
+            if target.effect == "removes" or is_own:
+                continue
+            for export, table in others:
+                if target.may_be(table) and (target.is_certain or target.name in _WRITTEN_NAME.findall(text)):
+                    yield export, table
+
+
+def _explain_write(export: Any, table: Any, running: Any) -> CodedReason:
+    writer = "An on-run-start or on-run-end hook"
+    if running is not None and running.is_refable:
+        writer = f"A hook or macro of {running.name}"
+    if table is export:
+        problem = (
+            f"{writer} writes to the export {export.name}, which Comity checks only as part of its own build."
+        )
+        fix = f"Move the statement into the `post_hook` of {export.name}."
+    else:
+        problem = f"{writer} writes to {table.name} after Comity has checked the export {export.name}, a view of it."
+        fix = f"Set `materialized='table'` for {export.name}."
+    return CodedReason(NOT_ENFORCEABLE, message=f"{problem} {fix}")
