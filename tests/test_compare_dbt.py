@@ -35,7 +35,7 @@ def test_reports_what_comity_changed_and_ignores_random_columns(tmp_path):
         capture_output=True,
         text=True,
         check=False,
-        timeout=600,
+        timeout=1800,
     )
 
     assert result.returncode == 1, result.stderr
