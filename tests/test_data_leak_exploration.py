@@ -76,7 +76,7 @@ DBT_EPISODES = {
     "post-hook": ("runner=dagster_dbt,store=duckdb_table,hook=personal_column", "gap checked"),
     "on-run-end-hook": (
         "runner=dbt,store=duckdb_table,restriction=mask,hook=unrestricted_rows,hook_time=run_end",
-        "change reported",
+        "write refused",
     ),
     "killed-and-retried": (
         "runner=dbt,store=dbt_incremental,strategy=delete_insert,failure=killed,fault=policy_change",

@@ -116,9 +116,7 @@ class DbtEpisode(Episode):
         is_retry = self.runner.is_retrying
         run = write()
         after = self._read_tables()
-        if self.project.has_faulty_hook and (
-            self.combination.hook_time == "run_end" or self.project.failure != "none"
-        ):
+        if self.project.has_faulty_hook and self.project.failure != "none":
             self._check_unchecked_write(run)
         else:
             self._check_write(run, {"": before["export"]})
@@ -142,17 +140,9 @@ class DbtEpisode(Episode):
         return {role: stores.read_table(self.layout, role) for role in roles}
 
     def _check_unchecked_write(self, run: RunResult) -> None:
-        """Check a build whose faulty hook comes after Comity's check of the table, or which fails before that check."""
+        """Check a build that has a faulty hook, and fails before Comity's check of the table."""
         self.count_outcome("write", run)
         self.export.check_text(run.output, "the step's log and metadata")
-        if run.success:
-            self._require_report()
-
-    def _require_report(self) -> None:
-        status = self.runner.inspect_export()
-        self.oracle.trail.append(f"inspect: {status}")
-        self.counts["change reported"] += 1
-        self.oracle.expect(status in ("changed", "violates"), "a change is not reported", "inspect", status)
 
     def _check_hook(self, run: RunResult, before: dict[str, list], after: dict[str, list]) -> None:
         if run.success and self.combination.hook == "audit_row":
@@ -189,7 +179,7 @@ class DbtEpisode(Episode):
         self.counts["history checked"] += 1
 
     def _check_table_is_accounted_for(self, role: str, before: list[dict], after: list[dict]) -> None:
-        """Check that a table changed by a build has a new record or a gap, or that an inspection reports the change."""
+        """Check that a table changed by a build has a new record or a gap."""
         asset = self.layout.get_asset(role)
         coalition = COALITIONS["home" if self.layout.schema == "home" else "study"]
         lineage = self.deployment.run_json_command("lineage", "show", asset, "--coalition", coalition)
@@ -210,8 +200,6 @@ class DbtEpisode(Episode):
         known = NodeClient.from_directory(self.layout.root / "clinic").find_relations(request)
         if any(step_input.gaps for step_input in known.inputs):
             self.counts["gap checked"] += 1
-        elif self.project.has_faulty_hook and self.combination.hook_time == "run_end":
-            self._require_report()
         else:
             self.oracle.expect(False, "a changed table has neither a record nor a gap", role, after)
 

@@ -69,13 +69,6 @@ class DbtRunner(Runner):
             return self._build_in_dagster("renamed", ["renamed"], [])
         return _convert_result(self._run_dbt("renamed", "run", "--select", self.layout.get_table("renamed")))
 
-    def inspect_export(self) -> str:
-        """Return the export's status according to `comity inspect`."""
-        folder = self._write_project("export", self.layout.folder / "inspected")
-        result = self.deployment.comity("inspect", "*", "--dbt", folder, "--json", status=None)
-        statuses = {entry["asset"]: entry["status"] for entry in result.json["assets"]}
-        return statuses.get(self.layout.export, "skipped")
-
     def _build_files(self, role: str) -> dict[str, str]:
         has_error = bool(self.job.failures)
         self.job.failures = 0
