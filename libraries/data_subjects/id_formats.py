@@ -21,6 +21,7 @@ EMAIL: Final = "email"
 UUID: Final = "uuid"
 PUNCTUATED: Final = "punctuated"
 CODE: Final = "code"
+PHRASE: Final = "phrase"
 WORD: Final = "word"
 _LETTERS: Final = "a-z\u00c0-\u1fff\u2c00-\U0010ffff"
 """The lowercase ASCII letters, and all other scripts. The gaps leave out Unicode's quotes, dashes, and symbols."""
@@ -31,6 +32,7 @@ KIND_PATTERNS: Final = {
     UUID: "^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$",
     PUNCTUATED: f"^[^{_LETTERS}]*[0-9][^{_LETTERS}]*$",
     CODE: "^[^@]*[0-9][^@]*$",
+    PHRASE: "^[^@]* [^@]*$",
     WORD: "^",
 }
 """An ID has the first kind whose pattern it contains. A phone number is judged before it loses its plus sign."""
@@ -45,6 +47,12 @@ AFFIX: Final = "affix"
 
 Any other format is an ID's punctuation. If the ID has leading zeros, its length follows, as in `-7` for `m-00105`.
 """
+GARBLED: Final = (
+    "\ufffd|[A-Za-z][?]|[?][A-Za-z]"
+    "|[\u00c2-\u00c5][\u0080-\u00bf\u0152-\u0192\u2013-\u2122]"
+    "|%[0-9A-Fa-f]{2}.*@"
+)
+"""Matches an ID, as it was written, whose characters were replaced, decoded with the wrong encoding, or URL-encoded."""
 FORMATS_MAX: Final = 16
 """The maximum number of formats in an index. A step may hash its IDs once more for each."""
 CODE_CHARACTERS_MAX: Final = 32

@@ -23,7 +23,7 @@ from uuid import UUID
 
 import msgspec
 
-from comity.libraries.data_subjects.id_formats import describe_id_formats
+from comity.libraries.data_subjects.id_formats import GARBLED, describe_id_formats
 
 HASH_BYTES: Final = 32
 LIST_HASH_BYTES: Final = 16
@@ -67,7 +67,9 @@ _ADDRESS_WITH_NOTE: Final = re.compile(r"@[\w-]+\.[\w.-]+[\s;,|/()<>]|[\s;,|][^\
 """Matches in a string that has more than an email address, such as `ann@example.org;2026-01-01`."""
 _ID_SEPARATORS: Final = re.compile(r"\s*[;,|()*]\s*")
 _ADDRESS_SEPARATORS: Final = re.compile(r"[\s;,|/()<>]+")
+_ID_CHARACTER: Final = re.compile("[0-9@]")
 _CONTROL_CHARACTER: Final = re.compile(r"[\x00-\x08\x0e-\x1b]")
+_GARBLED: Final = re.compile(GARBLED)
 _LAST_LATIN_CHARACTER: Final = "\u024f"
 _ASCII_ID: Final = re.compile(rb"(?=[ -~]*[0-9@])[ -~\r\n]{4}")
 """Matches the first bytes of an ASCII line that has a digit or an email address."""
@@ -112,6 +114,8 @@ class IndexHeader(msgspec.Struct, frozen=True, omit_defaults=True):
     """The formats of the numbers and codes among the IDs (see `id_formats`)."""
     blanks: bool = False
     """Whether some rows have no ID."""
+    non_ascii: bool = False
+    """Whether an ID has a character outside ASCII, so that a garbled ID in a table could be that one."""
     notes: bool = False
     """Whether some of the IDs are garbled, or seem to be followed by a note or another ID, as in `1021;by phone`."""
 
@@ -183,13 +187,13 @@ def normalize_spelling(text: str) -> str:
 
 
 def list_contained_ids(text: str) -> list[str]:
-    """Return the numbers and email addresses in a normalized spelling that has several parts, such as `7; 8 (old)`."""
+    """Return the numbers, codes, and addresses in a normalized spelling of several parts, such as `7; 8 (old)`."""
     if text.isalnum():
         return []
     parts = (_ADDRESS_SEPARATORS if "@" in text else _ID_SEPARATORS).split(text)
     if "@" in text:
         parts.append(text.replace(" ", ""))
-    return [part for part in parts if part != text and (part.isdigit() or "@" in part)]
+    return [part for part in parts if part != text and _ID_CHARACTER.search(part)]
 
 
 def hash_subject(key: bytes, text: str) -> bytes:
@@ -225,6 +229,7 @@ def build_subject_index(subjects: SubjectSet, salt: str, key: bytes, nonce: str 
         described.kinds,
         described.formats,
         subjects.has_blanks,
+        not all(map(str.isascii, listed)),
         notes,
     )
     return msgspec.json.encode(header) + b"\n" + b"".join(sorted(entries))
@@ -252,6 +257,8 @@ def _has_garbled_ids(subjects: SubjectSet) -> bool:
     if 2 * len(merged) <= len(texts) and any(text[-1:].isdigit() or "@" in text for text in merged):
         return True
     if any(_CONTROL_CHARACTER.search(text) for text in texts if not text.isprintable()):
+        return True
+    if any(_GARBLED.search(text) for text in texts if not text.isdigit()):
         return True
     # In a UTF-16 file, appended ASCII lines turn into one entry of mostly Chinese characters.
     non_latin = [text for text in texts if not text.isascii() and max(text) > _LAST_LATIN_CHARACTER]

@@ -51,6 +51,8 @@ class FilterListValues:
     """The kinds of the list's IDs, such as `number` and `email`. It is empty if they are unknown."""
     formats: list[str] = field(default_factory=list[str])
     """The formats of the list's numbers and codes, whose format entries are among `spellings`."""
+    has_non_ascii: bool = False
+    """Whether an ID has a character outside ASCII."""
     filters_several_columns: bool = False
     """Whether the step applies the list to several columns, each of which may have only one of its kinds of ID."""
     column: str = ""

@@ -67,7 +67,7 @@ def _has_column(columns: Iterable[str], applied: AppliedList) -> bool:
     return not normalize_names(columns).isdisjoint(applied.columns)
 
 
-def _keeps_personal_data(core: CoalitionCore, asset: str) -> bool:
+def keeps_personal_data(core: CoalitionCore, asset: str) -> bool:
     policies = (coalition.record_set.get_governance() for coalition in core.coalitions.list_active_cores())
     return any(export.personal for each in policies if each for export in each.list_exports(asset))
 
@@ -324,7 +324,7 @@ class StepLists:
         reached = self._collect_reached_lists(table)
         own = {each.asset for each in output.lists}
         for applied in sorted(each for each in reached if each.asset and each.asset not in own):
-            is_identifying = _has_column(output.columns, applied) or _keeps_personal_data(self._core, table)
+            is_identifying = _has_column(output.columns, applied) or keeps_personal_data(self._core, table)
             if (
                 is_identifying
                 and not applied.is_missing

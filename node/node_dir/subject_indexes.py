@@ -288,5 +288,6 @@ def load_filter_list_values(
         padded_widths=list(widths),
         kinds=list(header.kinds),
         formats=list(header.formats),
+        has_non_ascii=header.non_ascii,
         column=header.column,
     )

@@ -20,6 +20,7 @@ from comity.libraries.data_subjects.id_formats import (
     EMAIL,
     NUMBER,
     PHONE,
+    PHRASE,
     PUNCTUATED,
     UUID,
     WORD,
@@ -48,7 +49,8 @@ _KIND_NAMES: Final = {
     UUID: "UUIDs",
     PUNCTUATED: "numbers with punctuation, such as dates or phone numbers",
     CODE: "codes with letters and digits",
-    WORD: "other text, such as a name, a note, or a malformed address",
+    PHRASE: "several words, such as names or notes",
+    WORD: "other text, such as a word or a malformed address",
 }
 
 IsListed: TypeAlias = Callable[[list[bytes]], Any]
@@ -110,6 +112,7 @@ def flag_mismatched_ids(
             " in the list and in the table.",
         )
     _require_kinds_of_list(ids, kinds, value_list, obligation)
+    _require_comparable_cells(written, kinds, value_list, obligation)
     return mismatched
 
 
@@ -203,15 +206,16 @@ def _flag_listed_with_other_affix(
 ) -> Any:
     """Return a NumPy mask of the IDs whose number is listed, with a prefix or suffix on only one of the two sides.
 
-    If the column has both plain numbers and more than a few other IDs, an affix is taken to mark a different kind of
-    ID, and nothing is flagged.
+    An affix is taken to mark a different kind of ID if the column has more than a few of both kinds. So is that of a
+    few IDs among numbers, if the list has such IDs too.
     """
     found = np.zeros(len(ids), bool)
     share_of_numbers = _measure_share(kinds, NUMBER)
     if share_of_numbers >= 1 - _STRAY_SHARE_MAX and AFFIX in value_list.formats:
         numbers = pc.ascii_ltrim(ids.filter(kinds[NUMBER]), "0")
         found[kinds[NUMBER]] = _look_up(numbers, is_listed, AFFIX)
-    if share_of_numbers <= _STRAY_SHARE_MAX and _may_have_numbers(value_list):
+    has_strays = 1 - _STRAY_SHARE_MAX <= share_of_numbers < 1 and AFFIX not in value_list.formats
+    if (share_of_numbers <= _STRAY_SHARE_MAX or has_strays) and _may_have_numbers(value_list):
         has_affix = (
             _to_mask(pc.match_substring_regex(ids, id_formats.AFFIXED_NUMBER))
             & ~kinds[NUMBER]
@@ -250,7 +254,11 @@ def _require_kinds_of_list(
 ) -> None:
     """Refuse a column that has nearly only one kind of ID, if the list has a kind that can't occur in it."""
     kind = max(kinds, key=lambda kind: kinds[kind].sum())
-    if value_list.has_pseudonyms or _measure_share(kinds, kind) < 1 - _STRAY_SHARE_MAX:
+    share = _measure_share(kinds, kind)
+    if kind in (CODE, WORD):
+        # Usernames are of both kinds.
+        share = _measure_share(kinds, CODE) + _measure_share(kinds, WORD)
+    if value_list.has_pseudonyms or share < 1 - _STRAY_SHARE_MAX:
         return
 
     # Set aside the kinds that the column has, or that it could have on another day.
@@ -261,6 +269,8 @@ def _require_kinds_of_list(
     elif kind == PUNCTUATED:
         # The list's plain numbers have been compared without the punctuation.
         possible.add(NUMBER)
+    elif kind == PHRASE:
+        possible.update((CODE, WORD))
     elif kind in (CODE, WORD):
         possible.add(CODE)
         is_uniform = _have_one_outline(ids.filter(kinds[CODE]))
@@ -278,6 +288,35 @@ def _require_kinds_of_list(
             obligation,
             f"its IDs are {_KIND_NAMES[kind]}. The list {obligation.value} has {_KIND_NAMES[foreign[0]]}, which"
             " would match nobody. Replace those entries with the people's IDs, or remove those that are about nobody.",
+        )
+
+
+def _require_comparable_cells(
+    written: Any, kinds: dict[str, Any], value_list: FilterListValues, obligation: ColumnObligation
+) -> None:
+    """Refuse a column that has a cell which could be a listed ID, although no lookup would find it."""
+    if value_list.has_non_ascii and pc.any(pc.match_substring_regex(written, id_formats.GARBLED)).as_py():
+        raise build_invalid_column_error(
+            obligation,
+            "some of its IDs have garbled characters, such as `?` in place of a letter, so they can't be compared with"
+            f" the list {obligation.value}. Correct them, and save the table in UTF-8.",
+        )
+    if value_list.filters_several_columns:
+        return
+
+    # The same phone number has different digits with and without its country code.
+    if PHONE in value_list.kinds:
+        is_mixed = (kinds[PUNCTUATED] | kinds[NUMBER]).any()
+    elif PUNCTUATED in value_list.kinds and not any("+" in each for each in value_list.formats):
+        has_country_code = _to_mask(pc.starts_with(written, "+"))
+        is_mixed = (has_country_code & (kinds[PUNCTUATED] | kinds[PHONE])).any()
+    else:
+        is_mixed = False
+    if is_mixed:
+        raise build_invalid_column_error(
+            obligation,
+            f"some of its phone numbers aren't written like those in the list {obligation.value}, so listed people"
+            " would not be removed. Write every number in both places with its country code, as in `+14155550105`.",
         )
 
 

@@ -66,11 +66,12 @@ class ListImport:
         """Return a table with only the ID column of an Arrow batch reader."""
         matches = find_matching_columns(reader.schema.names, self.id_column)
         if len(matches) != 1:
-            # The names aren't shown, because a file without a header has an ID in their place.
-            raise ConfigError(
-                f"The source of {self.asset} has no column {self.id_column!r}. Check --id-column, and that the"
-                " file starts with a header row."
-            )
+            # Other names aren't shown, because a file without a header has an ID in their place.
+            similar = [name for name in reader.schema.names if _fold_name(name) == _fold_name(self.id_column)]
+            advice = "Check --id-column, and that the file starts with a header row."
+            if len(similar) == 1:
+                advice = f"Set --id-column to {similar[0]!r}."
+            raise ConfigError(f"The source of {self.asset} has no column {self.id_column!r}. {advice}")
         schema = pa.schema([reader.schema.field(matches[0])])
         batches = (_drop_empty_rows(batch, matches[0]).select(matches) for batch in reader)
         return collect_table(convert_step_output(pa.RecordBatchReader.from_batches(schema, batches)))
@@ -98,6 +99,10 @@ def build_asset_lease(asset: str, step: StepRequest) -> LeaseRequest:
         ticket=step.ticket,
         is_revocable=True,
     )
+
+
+def _fold_name(name: str) -> str:
+    return "".join(filter(str.isalnum, name)).casefold()
 
 
 def _drop_empty_rows(batch: Any, id_column: str) -> Any:

@@ -6,7 +6,9 @@ delivered before is never stopped.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -25,6 +27,7 @@ from comity.node.derived_state.filter_lists import (
     list_filtered_assets,
     list_lists_in_use,
 )
+from comity.node.derived_state.step_lists import keeps_personal_data
 from comity.node.derived_state.versions import CoalitionVersion, Version, list_latest_versions
 from comity.node.messages.escaping import quote_for_shell
 from comity.node.node_dir.list_baselines import ListHistory, read_list_histories, write_list_histories
@@ -37,9 +40,11 @@ from comity.protocol.serialization.identifiers import PRODUCTION
 from comity.protocol.serialization.name_escaping import unescape_column_name
 from comity.protocol.serialization.toml_values import format_table_setting
 
+_DATE_DIGITS: Final = re.compile(r"[0-9]{2,}")
+
 
 def require_filters_of_source(core: CoalitionCore, home: NodeDirectory, version: Version) -> None:
-    """Refuse a new export that sends the IDs by which another export of its source is filtered, without that list."""
+    """Refuse a new export with IDs or personal data, if it lacks the list that filters another export of its source."""
     tracer = ListTracer(core)
     asset = version.body.asset
     if not tracer.lists_in_use or any(each.status == "delivered" for each in list_attempts(core, asset)):
@@ -65,6 +70,8 @@ def require_filters_of_source(core: CoalitionCore, home: NodeDirectory, version:
                 continue
             is_exempt = asset in histories.get(lacking.asset, ListHistory()).exempt_exports
             columns = filter_listed_columns(_list_unmasked_columns(core, version), lacking.columns)
+            if not columns and keeps_personal_data(core, asset):
+                columns = list(lacking.columns)
             if columns and not is_exempt:
                 raise _build_missing_filter_error(core, asset, other[1].body.asset, lacking, min(columns))
 
@@ -118,7 +125,8 @@ def _list_sources(core: CoalitionCore, version: Version) -> set[str]:
     inputs = core.record_set.get_all(version.body.inputs, MaterializationRecord)
     sources = {each.body.asset for each in inputs}
     if route := find_route(core, version.body.intent):
-        sources.add(route.source)
+        # A source's name often contains its date.
+        sources.add(_DATE_DIGITS.sub("0", route.source))
     return sources
 
 

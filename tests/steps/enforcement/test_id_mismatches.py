@@ -48,6 +48,7 @@ def build_permit(listed, code="without_listed", **changes):
         padded_widths=list(header.padded_widths),
         kinds=list(header.kinds),
         formats=list(header.formats),
+        has_non_ascii=header.non_ascii,
     )
     values = PermitValues(lists={"them": replace(them, **changes)})
     return build_permitted_output(
@@ -89,7 +90,7 @@ def test_id_listed_with_other_leading_zeros_is_refused(code, listed, ids):
 @pytest.mark.parametrize(
     ("listed", "others"),
     [
-        (["0020", "7"], ["0021", "21", "200", "0", "00", "0020a", "-20", "70"]),
+        (["0020", "7"], ["0021", "21", "200", "0", "00", "0021a", "-20", "70"]),
         (["020", "20"], ["030", "30"]),
         (["a020"], ["b20", "20"]),
         ([], ["020", "20"]),
@@ -239,6 +240,15 @@ def test_id_listed_with_other_punctuation_or_an_affix_is_never_kept(listed, ids,
     [
         (["1000"], ["999", "1.000", "1.001"]),
         (["1004"], ADDRESSES),
+        (["+491512341005"], [*(f"+49151234{number}" for number in NUMBERS[6:]), "01512341005"]),
+        (["+491512341005"], [*(f"+49151234{number}" for number in NUMBERS[6:]), "+49 (0)151 2341005"]),
+        (["415-555-1005"], [*(f"415-555-{number}" for number in NUMBERS[6:]), "+1 415-555-1005"]),
+        (["1005"], [*NUMBERS[6:], "C-1005"]),
+        (["j\u00f6rg@example.org"], [*ADDRESSES, "j\ufffdrg@example.org"]),
+        (["j\u00f6rg@example.org"], [*ADDRESSES, "j\u00c3\u00b6rg@example.org"]),
+        (["\u0142ukasz@example.org"], [*ADDRESSES, "?ukasz@example.org"]),
+        (["ann", "maeller (by phone)"], ["ann", "maeller", "bob7"]),
+        (["maeller mailler"], ["maeller", "mailler"]),
         (["+14155550101", "(415) 555-0105"], ["+14155550105", "+14155550106"]),
         (["+14155550101", "4155550105"], ["+14155550105", "+14155550106"]),
         (["1004", "2026-02-01"], NUMBERS),
@@ -273,6 +283,8 @@ def test_list_with_ids_that_the_column_cannot_have_is_refused(listed, ids):
         (["01-234", "12-345"], ["12-034", "10-234"]),
         (["M-09999"], [f"M-{number}" for number in range(10_000, 10_020)]),
         (["j\u00f6rg+news@example.org"], ADDRESSES),
+        (["ann@example.org"], [*ADDRESSES, "j\ufffdrg@example.org"]),
+        (["Madonna", "Ann Lee"], ["Bo Baker", "Cy Cole"]),
         (["EU-100"], ["US-100", "EU-101"]),
         (["alice", "bob7"], ["carol1", "dave22"]),
         (["7", "G-2001"], NUMBERS),
@@ -291,6 +303,19 @@ def test_list_and_column_that_agree_on_mixed_formats_are_filtered(listed, others
 )
 def test_retyped_address_is_removed(listed, written):
     assert list_kept_ids([written, *ADDRESSES], build_permit([listed])) == ADDRESSES
+
+
+@pytest.mark.parametrize("entry", ["j\ufffdrg@example.org", "?ukasz@example.org", "ann%2Bshop@example.org"])
+def test_list_with_a_garbled_address_is_marked(entry):
+    headers = [
+        parse_index_header(build_subject_index(SubjectSet("id", ids), "00", b"k"))
+        for ids in (ADDRESSES, [*ADDRESSES, entry])
+    ]
+    assert [header.notes for header in headers] == [False, True]
+
+
+def test_cell_with_a_listed_code_next_to_a_note_is_removed():
+    assert list_kept_ids(["C-1005 (old)", "C-1004; C-1005", "C-1006"], build_permit(["C-1005"])) == ["C-1006"]
 
 
 def test_list_for_several_columns_may_have_a_kind_of_id_for_each():

@@ -84,6 +84,20 @@ def test_new_export_of_a_filtered_source_is_stopped_until_its_advice_is_followed
     assert len(read_sent_rows("second.csv")["id"]) == (2 if remedy == "filter" else 3)
 
 
+def test_new_export_of_addresses_from_a_later_file_is_stopped_until_it_has_the_filter(shop):
+    shop.start(FILTERED)
+    write_list(shop, "8")
+    shop.export(source=Path("customers.csv").rename("customers_0108.csv"))
+    source = Path("customers_0108.csv").rename("customers_0109.csv")
+    settings = 'keep = ["region"]\nkeep_personal = ["email"]'
+    publish(shop, second=settings)
+    report = shop.export(**SECOND, source=source, status=1)
+
+    publish(shop, second=f"{settings}\n{find_advice(report, 'without_listed')}")
+    shop.export(**SECOND, source=source)
+    assert read_sent_rows("second.csv")["email"] == ["a@example.org", "c@example.org"]
+
+
 def test_new_export_is_sent_if_it_has_no_ids_or_another_source(shop):
     send_filtered_export(shop)
     publish(shop, second='keep = ["id", "region"]\nmask = ["id"]')
