@@ -16,7 +16,7 @@ from comity.node.client.recipient_schemas import RECIPIENTS_FILE, PublishedRecip
 from comity.node.client.step_schemas import StepRequest
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
-from comity.node.derived_state.locations import get_directory, get_server, resolve_dots
+from comity.node.derived_state.locations import get_directory, get_server, is_within, resolve_dots
 from comity.node.derived_state.recipients import (
     find_feed,
     find_recipient_at,
@@ -117,9 +117,12 @@ def _build_outside_error(name: str, destination: str, own: list[PublishedRecipie
         return RequestRefusedError(RECIPIENT_STOPPED, message, 409, hint)
     locations = " or ".join(f"{entry.to} ({entry.key})" for entry in current)
     message = f"{name} may be sent only to {locations}, and not to {destination}."
+    # If only the server differs, the rest of the path may belong to the file's name.
+    moved = [get_server(destination) + entry.to.removeprefix(get_server(entry.to)) for entry in current]
+    location = next((each for each in moved if is_within(destination, each)), get_directory(destination))
     hint = (
         "Check the destination, and the job's endpoint or account. If the recipient has moved, set"
-        f" `to = {quote_toml_string(get_directory(destination))}` in {_PUBLISH}."
+        f" `to = {quote_toml_string(location)}` in {_PUBLISH}."
     )
     return RequestRefusedError(WRONG_DESTINATION, message, 409, hint)
 

@@ -141,6 +141,8 @@ class Attempt:
     declared_recipient: str = ""
     pseudonym_keys: list[str] = field(default_factory=list[str])
     """The IDs of the keys of the file's pseudonyms, including inherited ones."""
+    recipient_name: str = ""
+    """The recipient's name at the time, if the file passed its last check."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,6 +172,8 @@ class FeedStatus:
     last_delivery: Attempt | None = None
     due_at: int = 0
     """When the feed became or will become overdue, or 0."""
+    is_first_try: bool = False
+    """Whether the last attempt follows no failed or unconfirmed one, and the feed isn't overdue."""
 
 
 @dataclass(frozen=True, slots=True)

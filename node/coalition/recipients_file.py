@@ -55,7 +55,9 @@ def _parse_period(value: object) -> int:
     return parse_setting_value(value)
 
 
-_Text = Annotated[str, TomlFormat("one line of text", _parse_text)]
+_Text = Annotated[
+    str, TomlFormat("one line of text, without nonbreaking spaces or invisible characters", _parse_text)
+]
 _Flag = Annotated[bool, TomlFormat("true or false")]
 _CSV: Final = {
     "separator": Field(Annotated[str, TomlFormat("one character")]),

@@ -66,9 +66,11 @@ def _derive_status(
     due_at = 0
     if recipient is not None and recipient.entry.expect_every_s:
         due_at = (delivered.at if delivered else recipient.published_at) + recipient.entry.expect_every_s
+    is_overdue = bool(due_at) and core.clock.now() > due_at
     state: FeedState = "ok" if delivered else "never_sent"
     if last is not None and last.status != "delivered":
         state = last.status
-    elif due_at and core.clock.now() > due_at:
+    elif is_overdue:
         state = "overdue"
-    return FeedStatus(asset, key, state, last, delivered, due_at)
+    is_first_try = not is_overdue and all(attempt.status == "delivered" for attempt in attempts[-2:-1])
+    return FeedStatus(asset, key, state, last, delivered, due_at, is_first_try)

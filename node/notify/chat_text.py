@@ -34,6 +34,9 @@ def format_chat_text(event: Mapping[str, Any]) -> str:
         checks = _format_names(problem["check"] for problem in event["problems"])
         state = f"has problems with {checks}" if checks else "is healthy again"
         summary = f"Node {_format_name(event['node'])} {state}."
+        feeds = [each["about"] for each in event["problems"] if each["check"] in ("feeds", "uploads")]
+        if any(feeds):
+            summary += f" Not delivered: {_format_names(filter(None, feeds))}."
         command = "comity node doctor"
     else:
         summary = _summarize_step(event)

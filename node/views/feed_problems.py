@@ -33,7 +33,7 @@ def iter_feed_problems(core: CoalitionCore) -> Iterator[HealthProblem]:
             continue
         name = format_local_asset_name(core, feed.asset)
         yield {
-            "check": "uploads" if _may_be_running(feed) else "feeds",
+            "check": "uploads" if _may_be_running(feed) and feed.is_first_try else "feeds",
             "verdict": "warning",
             "about": f"{name} to {feed.recipient}" if feed.recipient else name,
             "sentence": _describe_feed(name, feed),
@@ -85,4 +85,4 @@ def _describe_feed(name: str, feed: FeedStatus) -> str:
             )
     if feed.last_delivery is None:
         return problem
-    return f"{problem} The last delivery was at {format_utc_timestamp(feed.last_delivery.at)}."
+    return f"{problem} The last recorded delivery was at {format_utc_timestamp(feed.last_delivery.at)}."

@@ -96,6 +96,8 @@ def fetch_delivered_dates(client: NodeClient, entry: Recipient) -> list[set[str]
     for feed in entry.files:
         attempts = fetch_attempts(client, escape_asset_name(feed.export))
         delivered = [each for each in attempts if each.recipient == entry.key and each.status == "delivered"]
+        # A file at an earlier location may not have reached the recipient.
+        delivered = [each for each in delivered if each.destination.startswith(entry.to)]
         dates.append({_find_date(entry, feed, each) for each in delivered} - {""})
     return dates
 

@@ -64,18 +64,26 @@ def plan_recipients(
     for recipient in plan.recipients:
         before = published.pop(recipient.key, None)
         if before is None or before.state == "removed":
-            exports = ", ".join(feed.export for feed in recipient.files)
             plan.changes.append(f"Added the recipient {recipient.key}.")
-            plan.losses.append(
-                f"The new recipient {recipient.key} ({recipient.name}) will get {exports} at {recipient.to}"
-            )
+            plan.losses.append(_describe_new_recipient(recipient))
         elif before.entry != recipient:
             plan.changes.append(f"Changed the recipient {recipient.key}.")
             plan.losses.extend(f"{recipient.key}: {loss}" for loss in _iter_losses(before.entry, recipient))
         elif before.state == "restored":
             plan.changes.append(f"Confirmed the recipient {recipient.key} after the restore.")
     plan.changes.extend(f"Removed the recipient {key}." for key in _list_current_keys(published))
+    if plan.changes and not plan.recipients:
+        plan.losses.append(f"{path} is empty, so every feed will stop, and none will be reported as overdue")
     return plan
+
+
+def _describe_new_recipient(recipient: Recipient) -> str:
+    exports = ", ".join(feed.export for feed in recipient.files)
+    end = f"until {recipient.until}" if recipient.until else "with no end date"
+    return (
+        f"The new recipient {recipient.key} ({recipient.name}) will get {exports} at {recipient.to}, for the purpose"
+        f" {recipient.purpose}, {end}"
+    )
 
 
 def _list_current_keys(published: Mapping[str, PublishedRecipient]) -> list[str]:
@@ -100,7 +108,7 @@ def _iter_losses(before: Recipient, after: Recipient) -> Iterator[str]:
     if after.to != before.to:
         yield f"files will go to {after.to} instead of {before.to}"
     if after.name != before.name:
-        yield f"files will be recorded as sent to {after.name} instead of {before.name}"
+        yield f"{before.name} will be shown as {after.name}, also for earlier files. Another party needs its own key"
     if after.purpose != before.purpose:
         yield f"the purpose will be {after.purpose} instead of {before.purpose}"
     if before.until and (not after.until or after.until > before.until):

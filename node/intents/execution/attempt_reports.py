@@ -50,7 +50,8 @@ def begin_attempt(core: CoalitionCore, version: Version, request: SendCheckReque
     earlier = _find_attempt(core, attempt.asset, attempt.version)
     if earlier is not None and earlier.status != "failed":
         return earlier
-    return _save_attempt(core, replace(attempt, run=request.run, date=request.date))
+    name = recipient.name if recipient else ""
+    return _save_attempt(core, replace(attempt, run=request.run, date=request.date, recipient_name=name))
 
 
 def finish_attempt(core: CoalitionCore, version: Version) -> None:

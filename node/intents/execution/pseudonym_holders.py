@@ -18,7 +18,12 @@ from comity.node.client.step_schemas import StepResponse
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import format_local_asset_name
 from comity.node.derived_state.export_attempts import list_attempts
-from comity.node.derived_state.recipients import find_feed, list_recipients
+from comity.node.derived_state.recipients import (
+    find_feed,
+    get_feed_asset,
+    list_recipients,
+    list_unknown_periods,
+)
 from comity.node.derived_state.versions import Version, is_sent_by_export, list_latest_versions
 from comity.node.intents.execution.masking_lineage import MaskingTracer
 from comity.node.store.head_names import is_production_head
@@ -85,6 +90,30 @@ def require_no_other_holder(
             f" To allow the join, give each an entry in comity/{RECIPIENTS_FILE} that lists the other in `joins_with`."
         )
         raise RequestRefusedError(JOINABLE, message, 409, hint)
+    if recipient is not None:
+        _require_no_lost_holder(core, recipient, keys)
+
+
+def _require_no_lost_holder(core: CoalitionCore, recipient: Recipient, keys: Collection[str]) -> None:
+    """Refuse a new key if another recipient of its purpose may have got it, in deliveries that a restore lost."""
+    if not list_unknown_periods(core):
+        return
+    sent = [attempt for attempt in list_attempts(core) if attempt.status != "failed"]
+    if any(each.recipient == recipient.key and set(keys) <= set(each.pseudonym_keys) for each in sent):
+        return
+    known = {(attempt.recipient, attempt.asset) for attempt in sent}
+    for other in (each.entry for each in list_recipients(core)):
+        is_known = all((other.key, get_feed_asset(core, feed)) in known for feed in other.files)
+        if other.purpose == recipient.purpose and not is_known and not _may_join(recipient, other):
+            message = (
+                f"{other.key} has the same purpose as {recipient.key}, and may have got the same pseudonyms in"
+                " deliveries that the node lost in a restore."
+            )
+            hint = (
+                f"In comity/{RECIPIENTS_FILE}, give a new purpose to the one that has never got these pseudonyms, add"
+                " that purpose to the policy, and run `comity policy publish`."
+            )
+            raise RequestRefusedError(JOINABLE, message, 409, hint)
 
 
 def require_outputs_separate(core: CoalitionCore, response: StepResponse, values: PermitValues) -> None:

@@ -14,7 +14,8 @@ from comity.attestation.authority.authoring import NO_SALT
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.recipient_schemas import RECIPIENTS_MAX, Recipient
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.locations import is_within
+from comity.node.derived_state.export_attempts import list_attempts
+from comity.node.derived_state.locations import get_directory, is_within
 from comity.node.derived_state.recipients import get_feed_asset, get_latest_restore, list_recipient_rows
 from comity.node.messages.escaping import quote_for_shell
 from comity.node.store.state_rows import RecipientRow, SignedDetailsRow
@@ -31,10 +32,12 @@ def publish_recipients(core: CoalitionCore, recipients: Sequence[Recipient]) -> 
     """Make `recipients` the node's only recipients, and mark all others as removed.
 
     Raises:
-        `RequestRefusedError`: `form_invalid` if two entries conflict, or one of their exports is shared.
+        `RequestRefusedError`: `form_invalid` if two entries conflict, an entry conflicts with the files that have been
+            sent, or one of their exports is shared.
     """
     _require_separate(recipients)
     _require_not_shared(core, recipients)
+    _require_same_parties(core, recipients)
     core.require_can_sign()
 
     # Find the entries that differ from their latest revisions.
@@ -90,6 +93,31 @@ def _require_separate(recipients: Sequence[Recipient]) -> None:
             message = f"The location of {recipient.key} must be a directory outside every other recipient's location."
             raise RequestRefusedError("form_invalid", message, 422)
         previous = recipient
+
+
+def _require_same_parties(core: CoalitionCore, recipients: Sequence[Recipient]) -> None:
+    """Refuse to pass a recipient's key or directory to another party, once a file may have been sent there."""
+    sent = [attempt for attempt in list_attempts(core) if attempt.recipient and attempt.status != "failed"]
+    latest = {(attempt.recipient, get_directory(attempt.destination)): attempt for attempt in sent}
+    last_by_key = {attempt.recipient: attempt for attempt in sent}
+    for recipient in recipients:
+        # A company can move or be renamed, but another name at another place is another party.
+        last = last_by_key.get(recipient.key)
+        if last and last.recipient_name != recipient.name and not is_within(last.destination, recipient.to):
+            message = (
+                f"{recipient.key} received files as {last.recipient_name}, and its entry now has another name and"
+                " location. A new party would inherit those deliveries and their pseudonyms."
+            )
+            hint = "Give a new party its own key and purpose. Otherwise, change the name after the next delivery."
+            raise RequestRefusedError("form_invalid", message, 422, hint)
+        for (key, directory), attempt in latest.items():
+            is_other = key != recipient.key and attempt.recipient_name != recipient.name
+            if is_other and is_within(directory, recipient.to):
+                message = (
+                    f"The location of {recipient.key} includes {directory}, where {key} received its files."
+                )
+                hint = f"Check that `to` isn't swapped, and give {recipient.key} a directory of its own."
+                raise RequestRefusedError("form_invalid", message, 422, hint)
 
 
 def _require_not_shared(core: CoalitionCore, recipients: Sequence[Recipient]) -> None:

@@ -11,6 +11,7 @@ import pytest
 from comity import Asset, StepError
 from comity.node.client import NodeError
 from comity.node.client.recipient_client import fetch_attempts
+from comity.steps.export import delivery
 from export_destinations import open_destination
 from export_shop import read_sent_rows
 from recipient_shop import PLAIN, PSEUDONYMIZED, build_entry, publish, read_recipients, start_project
@@ -87,7 +88,8 @@ def test_ended_or_removed_recipient_stays_ended_until_the_file_is_edited(shop, m
     # A missing file is an error, and an empty one removes the recipient without freeing its export.
     Path("comity/recipients.toml").unlink()
     shop.node.comity("policy", "publish", "--yes", status=2)
-    publish(shop, "")
+    publish(shop, "", status=2)
+    publish(shop, "", "--accept-loss")
     assert send(shop, "rx", "out/rxco/c.csv") == send(shop, "rx", "c.csv") == ["recipient_inactive"]
     assert [feed.state for feed in read_recipients(shop).feeds if feed.recipient] == ["stopped"]
 
@@ -169,6 +171,54 @@ def test_inherited_pseudonyms_go_to_only_one_recipient(shop):
     shop.export(asset="exports/rx", source="people.parquet", to="out/rxco/a.csv")
     report = shop.export(asset="exports/fit", source="people.parquet", to="out/fitco/a.csv", status=1)
     assert [cause["code"] for cause in report["causes"]] == ["pseudonyms_joinable"]
+
+
+def test_key_or_directory_that_got_files_never_passes_to_another_party(shop):
+    start_project(shop, {"rx": PLAIN, "fit": PLAIN}, RX + FIT)
+    assert not send(shop, "rx", "out/rxco/a.csv")
+    renamed = RX.replace("Rxco Inc.", "Other Ltd.")
+    swapped = build_entry("rxco", "rx", to="out/fitco") + build_entry(
+        "fitco", "fit", "coaching", to="out/rxco"
+    )
+    for text in (renamed.replace("out/rxco", "out/other") + FIT, swapped):
+        publish(shop, text, "--accept-loss", status=2)
+
+    # Two steps don't help, unless a file arrives in between.
+    publish(shop, renamed + FIT, "--accept-loss")
+    publish(shop, renamed.replace("out/rxco", "out/other") + FIT, "--accept-loss", status=2)
+    assert not send(shop, "rx", "out/rxco/b.csv")
+    publish(shop, renamed.replace("out/rxco", "out/other") + FIT, "--accept-loss")
+
+
+def test_pseudonyms_that_a_restore_has_forgotten_go_to_nobody_else(shop):
+    start_project(shop, {"rx": PSEUDONYMIZED, "fit": PSEUDONYMIZED}, RX)
+    assert not send(shop, "fit", "first.csv")
+    backup = back_up_node(shop.node)
+    assert not send(shop, "rx", "out/rxco/a.csv")
+    restore_node(shop.harness, shop.node, backup)
+    shop.node.comity("node", "restore", "--confirm")
+
+    publish(shop, RX + build_entry("fitco", "fit"), "--accept-loss")
+    assert send(shop, "fit", "out/fitco/a.csv") == ["pseudonyms_joinable"]
+    publish(shop, RX + FIT, "--accept-loss")
+    assert not send(shop, "fit", "out/fitco/a.csv") + send(shop, "rx", "out/rxco/b.csv")
+
+
+@pytest.mark.parametrize("has_failed", [False, True])
+def test_retry_that_reports_nothing_leaves_its_feed_failed(shop, monkeypatch, has_failed):
+    start_project(shop, {"rx": PLAIN}, RX)
+    if has_failed:
+        shop.export(asset="exports/rx", source="missing.csv", to="out/rxco/a.csv", status=1)
+    checks = []
+    upload = delivery.upload_file
+
+    def note_health_and_upload(*arguments):
+        checks.extend(problem["check"] for problem in shop.node.reader().get_status()["problems"])
+        return upload(*arguments)
+
+    monkeypatch.setattr(delivery, "upload_file", note_health_and_upload)
+    assert not send(shop, "rx", "out/rxco/a.csv")
+    assert checks == ["feeds" if has_failed else "uploads"]
 
 
 def test_restored_node_sends_nothing_until_the_file_is_published_again(shop):
