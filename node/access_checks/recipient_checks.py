@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing import Final
 
 from comity.node.client.problems import RequestRefusedError
-from comity.node.client.recipient_schemas import RECIPIENTS_FILE, PublishedRecipient, Recipient
+from comity.node.client.recipient_schemas import RECIPIENTS_FILE, PublishedRecipient, RecipientEntry
 from comity.node.client.step_schemas import StepRequest
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
@@ -68,7 +68,7 @@ def require_no_recipient(core: CoalitionCore, assets: Iterable[str]) -> None:
 
 def require_allowed_destination(
     core: CoalitionCore, asset: str, destination: str, purpose: str
-) -> Recipient | None:
+) -> RecipientEntry | None:
     """Refuse to send an export to a destination, or return the recipient there, if it has one.
 
     Args:

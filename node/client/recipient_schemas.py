@@ -78,7 +78,7 @@ class Feed:
 
 
 @dataclass(frozen=True, slots=True)
-class Recipient:
+class RecipientEntry:
     """One entry of `recipients.toml`."""
 
     key: str
@@ -103,7 +103,7 @@ class Recipient:
 class PublishedRecipient:
     """A recipient's latest published entry. A removed recipient retains its last entry."""
 
-    entry: Recipient
+    entry: RecipientEntry
     state: RecipientState
     published_at: int
     record: str
@@ -114,7 +114,7 @@ class PublishedRecipient:
 class RecipientsRequest:
     """A request to replace all of the node's recipients."""
 
-    recipients: list[Recipient]
+    recipients: list[RecipientEntry]
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,7 +10,7 @@ from datetime import date
 from pathlib import Path
 from typing import Annotated, Any, Final
 
-from comity.node.client.recipient_schemas import CsvOptions, Feed, FeedList, Recipient, format_file_name
+from comity.node.client.recipient_schemas import CsvOptions, Feed, FeedList, RecipientEntry, format_file_name
 from comity.node.derived_state.list_settings import VALUE_PATTERNS, parse_setting_value
 from comity.node.derived_state.locations import is_within, resolve_dots
 from comity.node.messages.escaping import is_visible
@@ -101,7 +101,7 @@ _RECIPIENT: Final = {
 }
 
 
-def read_recipients(path: Path, purposes: Collection[str]) -> list[Recipient]:
+def read_recipients(path: Path, purposes: Collection[str]) -> list[RecipientEntry]:
     """Read the file. A relative `to` is resolved from the project's directory, and a key from the file's directory.
 
     Raises:
@@ -129,7 +129,7 @@ def read_recipients(path: Path, purposes: Collection[str]) -> list[Recipient]:
 
 
 def _require_one_source_per_list(
-    document: TomlDocument, recipient: Recipient, seen: dict[str, tuple[FeedList, str]]
+    document: TomlDocument, recipient: RecipientEntry, seen: dict[str, tuple[FeedList, str]]
 ) -> None:
     """Refuse a list with two sources, because each import would replace the other one's people."""
     for index, feed in enumerate(recipient.files):
@@ -141,7 +141,7 @@ def _require_one_source_per_list(
                 raise document.build_error((recipient.key, "files", index, "lists", entry.asset), problem)
 
 
-def _read_recipient(document: TomlDocument, key: str, folder: Path) -> Recipient:
+def _read_recipient(document: TomlDocument, key: str, folder: Path) -> RecipientEntry:
     if not _KEY.fullmatch(key):
         problem = "a recipient's key can contain only lowercase letters, digits, `_`, and `-`"
         raise document.build_error((key,), problem)
@@ -154,7 +154,7 @@ def _read_recipient(document: TomlDocument, key: str, folder: Path) -> Recipient
     for index, feed in enumerate(files):
         if any(feed.export == other.export or feed.name == other.name for other in files[:index]):
             raise document.build_error((key, "files", index), "an earlier file has the same export or name")
-    recipient = Recipient(
+    recipient = RecipientEntry(
         key,
         values["name"],
         values["purpose"],

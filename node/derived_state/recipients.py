@@ -12,7 +12,7 @@ import msgspec
 from comity.node.client.recipient_schemas import (
     Feed,
     PublishedRecipient,
-    Recipient,
+    RecipientEntry,
     RecipientState,
     UnknownPeriod,
 )
@@ -51,7 +51,7 @@ def list_recipients(core: CoalitionCore) -> list[PublishedRecipient]:
     restore = get_latest_restore(core)
     recipients: list[PublishedRecipient] = []
     for row in rows.values():
-        entry = msgspec.json.decode(row.entry, type=Recipient)
+        entry = msgspec.json.decode(row.entry, type=RecipientEntry)
         state: RecipientState = "active"
         if row.is_removed:
             state = "removed"
@@ -68,7 +68,7 @@ def get_feed_asset(core: CoalitionCore, feed: Feed) -> str:
     return f"{core.identity.member}/{escape_asset_name(feed.export)}"
 
 
-def find_feed(core: CoalitionCore, entry: Recipient, asset: str) -> Feed | None:
+def find_feed(core: CoalitionCore, entry: RecipientEntry, asset: str) -> Feed | None:
     return next((feed for feed in entry.files if get_feed_asset(core, feed) == asset), None)
 
 

@@ -15,7 +15,7 @@ from comity.node.client.recipient_schemas import (
     Attempt,
     Feed,
     PublishedRecipient,
-    Recipient,
+    RecipientEntry,
     format_file_name,
 )
 from comity.protocol.errors import ConfigError
@@ -62,11 +62,11 @@ def require_not_stopped(recipient: PublishedRecipient) -> None:
         raise StepRefused(text, [CodedReason("recipient_inactive", message=text)])
 
 
-def format_destination(entry: Recipient, feed: Feed, day: date) -> str:
+def format_destination(entry: RecipientEntry, feed: Feed, day: date) -> str:
     return entry.to + format_file_name(feed.name, day)
 
 
-def build_feed_options(common: ExportOptions, entry: Recipient, feed: Feed, day: date) -> ExportOptions:
+def build_feed_options(common: ExportOptions, entry: RecipientEntry, feed: Feed, day: date) -> ExportOptions:
     """Add a feed's settings to the options that apply to the whole job."""
     # The driver takes the endpoint or account from the job's configuration, and the node compares it with the entry.
     destination = re.sub(r"^((?:s3|az)://[^/@]+)@[^/]+", r"\1", format_destination(entry, feed, day))
@@ -90,7 +90,7 @@ def build_feed_options(common: ExportOptions, entry: Recipient, feed: Feed, day:
     )
 
 
-def fetch_delivered_dates(client: NodeClient, entry: Recipient) -> list[set[str]]:
+def fetch_delivered_dates(client: NodeClient, entry: RecipientEntry) -> list[set[str]]:
     """Return the dates, as `YYYY-MM-DD`, for which each of a recipient's files has been delivered."""
     dates: list[set[str]] = []
     for feed in entry.files:
@@ -102,7 +102,7 @@ def fetch_delivered_dates(client: NodeClient, entry: Recipient) -> list[set[str]
     return dates
 
 
-def _find_date(entry: Recipient, feed: Feed, attempt: Attempt) -> str:
+def _find_date(entry: RecipientEntry, feed: Feed, attempt: Attempt) -> str:
     if attempt.date:
         return attempt.date
     # A run with `--to` has no date. It counts for the day on which it ran, if it used that day's name.

@@ -29,7 +29,12 @@ from comity.node.client.delivery_schemas import (
     SendCheckRequest,
 )
 from comity.node.client.recipient_client import publish_recipients, report_attempt_failure
-from comity.node.client.recipient_schemas import AttemptFailureRequest, Feed, Recipient, RecipientsRequest
+from comity.node.client.recipient_schemas import (
+    AttemptFailureRequest,
+    Feed,
+    RecipientEntry,
+    RecipientsRequest,
+)
 from comity.node.core.service import CoalitionService
 from comity.protocol.bodies.execution import Observation
 from comity.protocol.bodies.governance import AssetRule
@@ -189,7 +194,7 @@ def publish_vendor(member: StudyMember, name: str = VENDOR_NAME) -> None:
     files = [
         Feed(f"exports/rx_{end}", "/data/customers.csv", f"{end}.csv") for end in ("sent", "lost", "failed")
     ]
-    entry = Recipient("rxco", name, "study", VENDOR_LOCATION, files, contact="ann@rxco.example")
+    entry = RecipientEntry("rxco", name, "study", VENDOR_LOCATION, files, contact="ann@rxco.example")
     publish_recipients(member.reader(), RecipientsRequest([entry]))
 
 

@@ -12,7 +12,7 @@ from comity.node.client.recipient_schemas import (
     RECIPIENTS_FILE,
     Feed,
     PublishedRecipient,
-    Recipient,
+    RecipientEntry,
     RecipientsRequest,
 )
 from comity.node.coalition.governance_files import NamedPolicy, PolicySource
@@ -30,7 +30,7 @@ class RecipientsPlan:
         losses: One sentence for each change that lets data go somewhere new, or under new terms.
     """
 
-    recipients: list[Recipient] = field(default_factory=list[Recipient])
+    recipients: list[RecipientEntry] = field(default_factory=list[RecipientEntry])
     changes: list[str] = field(default_factory=list[str])
     losses: list[str] = field(default_factory=list[str])
 
@@ -77,7 +77,7 @@ def plan_recipients(
     return plan
 
 
-def _describe_new_recipient(recipient: Recipient) -> str:
+def _describe_new_recipient(recipient: RecipientEntry) -> str:
     exports = ", ".join(feed.export for feed in recipient.files)
     end = f"until {recipient.until}" if recipient.until else "with no end date"
     return (
@@ -104,7 +104,7 @@ def _require_none_published(signing: SigningContext, path: Path) -> None:
         )
 
 
-def _iter_losses(before: Recipient, after: Recipient) -> Iterator[str]:
+def _iter_losses(before: RecipientEntry, after: RecipientEntry) -> Iterator[str]:
     if after.to != before.to:
         yield f"files will go to {after.to} instead of {before.to}"
     if after.name != before.name:

@@ -13,7 +13,7 @@ from typing import Final
 
 from comity.node.client.permit_values import PermitValues, compute_pseudonym_key_id
 from comity.node.client.problems import RequestRefusedError
-from comity.node.client.recipient_schemas import RECIPIENTS_FILE, Attempt, Recipient
+from comity.node.client.recipient_schemas import RECIPIENTS_FILE, Attempt, RecipientEntry
 from comity.node.client.step_schemas import StepResponse
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import format_local_asset_name
@@ -54,7 +54,7 @@ def require_no_other_holder(
     core: CoalitionCore,
     asset: str,
     keys: Collection[str],
-    recipient: Recipient | None,
+    recipient: RecipientEntry | None,
     *,
     only_entries: bool = False,
 ) -> None:
@@ -94,7 +94,7 @@ def require_no_other_holder(
         _require_no_lost_holder(core, recipient, keys)
 
 
-def _require_no_lost_holder(core: CoalitionCore, recipient: Recipient, keys: Collection[str]) -> None:
+def _require_no_lost_holder(core: CoalitionCore, recipient: RecipientEntry, keys: Collection[str]) -> None:
     """Refuse a new key if another recipient of its purpose may have got it, in deliveries that a restore lost."""
     if not list_unknown_periods(core):
         return
@@ -131,7 +131,7 @@ def require_outputs_separate(core: CoalitionCore, response: StepResponse, values
         require_no_other_holder(core, output.asset, keys, None, only_entries=True)
 
 
-def _may_join(one: Recipient, other: Recipient) -> bool:
+def _may_join(one: RecipientEntry, other: RecipientEntry) -> bool:
     return one.key == other.key or (one.key in other.joins_with and other.key in one.joins_with)
 
 
@@ -164,7 +164,7 @@ def _list_declared_partitions(core: CoalitionCore) -> set[tuple[str, str]]:
     return found
 
 
-def require_same_keys(core: CoalitionCore, attempt: Attempt, recipient: Recipient) -> None:
+def require_same_keys(core: CoalitionCore, attempt: Attempt, recipient: RecipientEntry) -> None:
     """Refuse pseudonyms that the recipient couldn't match with its last file, unless its entry accepts the new key."""
     earlier = [
         each

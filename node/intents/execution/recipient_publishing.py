@@ -12,7 +12,7 @@ import msgspec
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.client.problems import RequestRefusedError
-from comity.node.client.recipient_schemas import RECIPIENTS_MAX, Recipient
+from comity.node.client.recipient_schemas import RECIPIENTS_MAX, RecipientEntry
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.export_attempts import list_attempts
 from comity.node.derived_state.locations import get_directory, is_within
@@ -28,7 +28,7 @@ from comity.protocol.bodies.recipient_entries import (
 from comity.protocol.limits import SALT_BYTES
 
 
-def publish_recipients(core: CoalitionCore, recipients: Sequence[Recipient]) -> None:
+def publish_recipients(core: CoalitionCore, recipients: Sequence[RecipientEntry]) -> None:
     """Make `recipients` the node's only recipients, and mark all others as removed.
 
     Raises:
@@ -82,12 +82,12 @@ def _sign_entry(core: CoalitionCore, row: RecipientRow) -> RecipientRow:
     return msgspec.structs.replace(row, record=record.id)
 
 
-def _require_separate(recipients: Sequence[Recipient]) -> None:
+def _require_separate(recipients: Sequence[RecipientEntry]) -> None:
     """Refuse entries that leave it unclear whose location a file is in."""
     if len({each.key for each in recipients}) < len(recipients) or len(recipients) > RECIPIENTS_MAX:
         message = f"There can be at most {RECIPIENTS_MAX:,} recipients, each with its own key."
         raise RequestRefusedError("form_invalid", message, 422)
-    previous: Recipient | None = None
+    previous: RecipientEntry | None = None
     for recipient in sorted(recipients, key=lambda each: each.to):
         if not recipient.to.endswith("/") or (previous and is_within(recipient.to, previous.to)):
             message = f"The location of {recipient.key} must be a directory outside every other recipient's location."
@@ -95,7 +95,7 @@ def _require_separate(recipients: Sequence[Recipient]) -> None:
         previous = recipient
 
 
-def _require_same_parties(core: CoalitionCore, recipients: Sequence[Recipient]) -> None:
+def _require_same_parties(core: CoalitionCore, recipients: Sequence[RecipientEntry]) -> None:
     """Refuse to pass a recipient's key or directory to another party, once a file may have been sent there."""
     sent = [attempt for attempt in list_attempts(core) if attempt.recipient and attempt.status != "failed"]
     latest = {(attempt.recipient, get_directory(attempt.destination)): attempt for attempt in sent}
@@ -120,7 +120,7 @@ def _require_same_parties(core: CoalitionCore, recipients: Sequence[Recipient]) 
                 raise RequestRefusedError("form_invalid", message, 422, hint)
 
 
-def _require_not_shared(core: CoalitionCore, recipients: Sequence[Recipient]) -> None:
+def _require_not_shared(core: CoalitionCore, recipients: Sequence[RecipientEntry]) -> None:
     shared = {asset for coalition in core.coalitions for asset, share in coalition.shares.items() if share.to}
     for recipient in recipients:
         for feed in recipient.files:

@@ -5,7 +5,7 @@ import trio
 
 from comity.node.client import NodeClient, NodeError
 from comity.node.client.recipient_client import fetch_attempts, fetch_job_recipients, publish_recipients
-from comity.node.client.recipient_schemas import Feed, Recipient, RecipientsRequest
+from comity.node.client.recipient_schemas import Feed, RecipientEntry, RecipientsRequest
 from worker_host import run_worker_host
 
 pytestmark = pytest.mark.slow
@@ -15,8 +15,8 @@ async def test_worker_reads_only_the_feeds_in_its_scope_and_cannot_publish(temp_
     files = [Feed(f"plain/{name}", "in.csv", f"{name}.csv") for name in "ab"]
     request = RecipientsRequest(
         [
-            Recipient("both", "Both", "study", "/both/", files),
-            Recipient("one", "One", "study", "/one/", files[:1]),
+            RecipientEntry("both", "Both", "study", "/both/", files),
+            RecipientEntry("one", "One", "study", "/one/", files[:1]),
         ]
     )
 

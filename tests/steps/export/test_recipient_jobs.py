@@ -7,7 +7,7 @@ import pytest
 
 from comity.node.cli.terminal.progress import ProgressLine
 from comity.node.client.recipient_client import fetch_attempts, publish_recipients
-from comity.node.client.recipient_schemas import Feed, FeedList, Recipient, RecipientsRequest
+from comity.node.client.recipient_schemas import Feed, FeedList, RecipientEntry, RecipientsRequest
 from comity.steps.export.filter_lists import ListImport
 from export_shop import VENDOR, read_sent_rows
 from study_coalitions import APPROVED, DEFERRED, build_asset_rule, create_approver
@@ -20,7 +20,7 @@ FILTERED_FEED = replace(FEED, lists=[FeedList("lists/opt_outs", "opt_outs.csv", 
 
 def build_recipient(key, feed=FEED, **settings):
     Path(key).mkdir(exist_ok=True)
-    return Recipient(key, key.title(), "study", f"{Path(key).resolve()}/", [feed], **settings)
+    return RecipientEntry(key, key.title(), "study", f"{Path(key).resolve()}/", [feed], **settings)
 
 
 def publish(shop, *recipients):
