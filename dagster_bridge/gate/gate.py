@@ -419,6 +419,9 @@ class Gate:
         with cached.lease:
             if not has_succeeded:
                 cached.stop_dbt()
+            # A step can ignore dbt's errors, but the node must still learn of the tables that it replaced.
+            elif (step := cached.step) and step.dbt and (overwritten := step.dbt.list_overwritten()):
+                step.report_failure([], step.dbt.list_stop_codes([]), overwritten)
             # A successful step may have left a command running that has yet to read its plan.
             if all(process.poll() is not None for process in cached.dbt_processes):
                 for models in filter(None, (cached.dbt, cached.step.dbt if cached.step else None)):
@@ -433,7 +436,10 @@ class Gate:
         run = context.run_id
         key = context.step.key
         if step is not None:
-            step.report_failure(codes, step.dbt.list_stop_codes(codes) if step.dbt is not None else None)
+            if step.dbt is None:
+                step.report_failure(codes)
+            else:
+                step.report_failure(codes, step.dbt.list_stop_codes(codes), step.dbt.list_overwritten())
             step.exports.report_blocking_personal_columns(causes)
             if "export_unlisted" in codes or "export_unplaced" in codes:
                 step.exports.warn_about_unreached_exports(step.response.outputs)

@@ -129,7 +129,10 @@ from comity.node.intents.execution.reads import list_unknown_records
 from comity.node.intents.execution.relation_builds import remember_build
 from comity.node.intents.execution.stop_list import note_refused_outputs, note_stopped_step
 from comity.node.intents.execution.stop_observations import record_stop
-from comity.node.intents.execution.unrecorded_writes import track_unrecorded_writes
+from comity.node.intents.execution.unrecorded_writes import (
+    remember_overwritten_outputs,
+    track_unrecorded_writes,
+)
 from comity.node.intents.runs.audit_mode_counting import (
     record_likely_personal_columns,
     record_predicted_refusal,
@@ -515,6 +518,7 @@ async def report_step_failure(at: NodeContextParam, body: FailureRequest) -> Res
     # A node that sends no events has always accepted a report whose ID is malformed.
     with contextlib.suppress(RequestRefusedError):
         intent = parse_hex_id(body.intent, "intent")
+        await at.service.call(remember_overwritten_outputs, at.core, intent, body.overwritten)
         await at.service.call(remember_failed_starts, at.core, intent)
         failed = await at.service.call(record_stop, at.core, intent, body)
         await at.service.call(note_failed_list_sources, at.core, at.dependencies.home, failed)

@@ -129,6 +129,8 @@ class FailureRequest:
     codes: list[str] = field(default_factory=list[str])
     codes_by_asset: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
     """The causes for individual outputs, such as dbt models, which replace `codes` for those outputs."""
+    overwritten: list[str] = field(default_factory=list[str])
+    """The outputs that the step has replaced in place and can't record. Their latest records get a blocking gap."""
 
 
 @dataclass(frozen=True, slots=True)

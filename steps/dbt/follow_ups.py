@@ -80,11 +80,13 @@ def request_follow_up(
     started: Collection[str],
     columns: Collection[str],
     log: Callable[[str, int], None],
+    *,
+    overwritten: Collection[str],
 ) -> dict[str, StepError]:
     """Continue a step under a permit that declares the traced sources, and return the errors of the stopped models.
 
     Models are identified by their asset names. `started` has those that must keep their terms, and `columns`
-    has the column names of those that have been built.
+    has the column names of those that have been built. The tables of `overwritten` have already been replaced.
 
     Raises:
         `StepError`: if the step stays under its earlier permit, and only the traced models must fail.
@@ -110,7 +112,9 @@ def request_follow_up(
     _require_same_work(step, response, permitted, started, columns)
     # dbt hasn't touched these models' tables under the earlier permit, so their starts leave no gap.
     untouched = {_get_name(slot.asset) for slot in unrecorded}.difference(started, traced)
-    step.report_failure([SUPERSEDED], {name: [SUPERSEDED, MODEL_SKIPPED] for name in untouched})
+    skipped = {name: [SUPERSEDED, MODEL_SKIPPED] for name in untouched}
+    # The new intent has no start for an omitted model, so only this report can open its gap.
+    step.report_failure([SUPERSEDED], skipped, omitted.keys() & overwritten)
     outputs = [output for output in response.outputs if _get_name(output.asset) not in omitted]
     try:
         step.continue_under(request, response, outputs)

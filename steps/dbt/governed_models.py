@@ -272,6 +272,14 @@ class PermitEnforcer:
         asset = AssetName.from_id(permitted.asset).path
         if cause := self._rules.find_lost_protection(asset, model.id, model.relation, permitted):
             raise UnwritableError(cause)
+        # dbt skips a failed model's descendants, but a Dagster step can start another command for them.
+        with self._lock:
+            overwritten = self._results.list_overwritten()
+        if overwritten and (unrecorded := overwritten & find_dbt_ancestors(self._graph, model.parents)):
+            message = (
+                f"It depends on {min(unrecorded)}, which was built but not recorded. Build that model first."
+            )
+            raise UnwritableError(CodedReason("input_without_lineage", message=message))
         for parent, warning in self._inputs.check_parents(model).items():
             self._states[model.id].warnings.append(warning)
             # That table was filtered with older lists, if at all.
@@ -467,6 +475,7 @@ class PermitEnforcer:
     def _declare_built_columns(self, model: DbtModel, error: UndeclaredSourcesError) -> None:
         """Continue under a permit that has the classes of a built model's columns, or refuse to record the model."""
         state = self._states[model.id]
+        self._results.append_replaced_model(model.id)
         if self._follow_up is None or state.follow_ups >= FOLLOW_UPS_MAX:
             raise self._record_refusal(model, error.cause, _UNRECORDED_NOTE) from error
         with self._lock:

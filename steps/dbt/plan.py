@@ -222,6 +222,7 @@ class ModelResultsFile:
         self._selected_models_path = path.with_suffix(".selected")
         self._lineage_path = path.with_suffix(".lineage")
         self._writes_path = path.with_suffix(".writes")
+        self._replaced_models_path = path.with_suffix(".replaced")
         self._offset = 0
         self._built: dict[str, ModelResult] = {}
 
@@ -254,6 +255,17 @@ class ModelResultsFile:
 
     def _read_reached_models(self) -> list[tuple[str, bool]]:
         return _read_lines(self._reached_models_path, tuple[str, bool])
+
+    def append_replaced_model(self, model: str) -> None:
+        """Record that a model's table has been replaced, and can't be recorded without a follow-up decision."""
+        with open(self._replaced_models_path, "ab", buffering=0, opener=open_private) as file:
+            file.write(msgspec.json.encode(model) + b"\n")
+
+    def list_overwritten(self) -> set[str]:
+        """Return the replaced models that have no result to record, because their decision has failed or is pending."""
+        replaced = _read_lines(self._replaced_models_path, str)
+        results = self.read_latest() if replaced else {}
+        return {model for model in replaced if model not in results or results[model].problem}
 
     def append_lineage(self, lineage: ModelLineage) -> None:
         """Record a model's traced lineage, whose `asset` is dbt's unique ID."""

@@ -181,6 +181,11 @@ class StepPlan:
             values = next((output.values for output in step.list_unrecorded_outputs().values()), None)
             return FollowUpResponse(self.plan.revision, models, self.plan.stopped | failed, values)
 
+    def list_overwritten(self) -> list[str]:
+        """Return the assets whose tables dbt has replaced, but whose follow-up decisions haven't been granted."""
+        models = self._results.list_overwritten()
+        return [name for name, model in self.ids.items() if model in models]
+
     def _request_decision(
         self, step: StepLifecycle, log: Callable[[str, int], None], traced: SourcesByModel
     ) -> dict[str, CodedReason]:
@@ -191,7 +196,9 @@ class StepPlan:
         columns = {name for result in self._results.read_latest().values() for name in result.columns}
         earlier_intent = step.response.intent
         try:
-            errors = request_follow_up(step, sources, started, columns, log)
+            errors = request_follow_up(
+                step, sources, started, columns, log, overwritten=self.list_overwritten()
+            )
         except StepError as error:
             self.follow_up_errors |= dict.fromkeys(sources, error)
             return dict.fromkeys(traced, describe_failure(error))

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
 
 from comity.libraries.sql_tracing.columns import PLACEHOLDER_PREFIX
@@ -26,35 +26,44 @@ _COMPUTED: Final = f"{PLACEHOLDER_PREFIX}computed"
 class UntracedModels:
     """The untraced nodes of a parsed project. All nodes are identified by their unique IDs.
 
+    Args:
+        manifest: The project in the format of `manifest.json`.
+
     Attributes:
         inputs: For each untraced node, the nodes that its untraced code can read.
         renamed: For each table, the old and new names of the columns that hooks rename.
         shared: The tables that the hooks of other nodes write, possibly after the table's own build.
     """
 
-    def __init__(self, manifest: Any) -> None:
+    def __init__(self, manifest: Mapping[str, Any]) -> None:
         self._manifest = manifest
-        self.tables: dict[str, Any] = {key: node for key, node in manifest.nodes.items() if node.is_refable}
-        self.tables |= manifest.sources
+        self.tables: dict[str, Any] = {
+            key: node for key, node in manifest["nodes"].items() if _is_table(node)
+        }
+        self.tables |= manifest["sources"]
         self.inputs = defaultdict[str, set[str]](set)
         self.renamed = defaultdict[str, set[tuple[str, str]]](set)
         self.shared = set[str]()
         self._by_name = defaultdict[str, set[str]](set)
         for key, table in self.tables.items():
-            for name in (table.name, table.identifier):
+            for name in (table["name"], table.get("identifier") or table["alias"]):
                 self._by_name[name.lower()].add(key)
         self._created = defaultdict[str, set[str]](set)
         """The same as `inputs` for what hooks create outside the project, such as temporary tables, by name."""
 
-        for node in getattr(manifest, "functions", {}).values():
-            self._add(node.unique_id, self._list_readable(node, node.raw_code))
-        for node in manifest.nodes.values():
-            if getattr(node, "language", "") == "python":
-                self._add(node.unique_id, self._list_readable(node, node.raw_code))
+        for key, node in (manifest.get("functions") or {}).items():
+            self._add(key, self._list_readable(node, node["raw_code"]))
+        for key, node in manifest["nodes"].items():
+            if node.get("language") == "python":
+                self._add(key, self._list_readable(node, node["raw_code"]))
             for hook in _list_hooks(node):
                 self._read_hook(node, hook)
         if any(self._created.values()):
             self._add_readers_of_created_objects()
+
+    def list_inputs(self, keys: Iterable[str]) -> set[str]:
+        """Return the nodes that the untraced code of some nodes can read."""
+        return set[str]().union(*(self.inputs.get(key, ()) for key in keys))
 
     def _add(self, key: str, readable: set[str]) -> None:
         if readable:
@@ -65,23 +74,23 @@ class UntracedModels:
 
     def _list_readable(self, node: Any, code: str) -> set[str]:
         """Return the tables that a node's code refers to in any way, and everything upstream of them."""
-        own = {node.unique_id} & self.tables.keys()
-        direct = own.union(getattr(node.depends_on, "nodes", ()), self._find_mentioned_tables(code))
-        return find_dbt_ancestors(self._manifest.flat_graph, list(direct))
+        own = {node["unique_id"]} & self.tables.keys()
+        direct = own.union(node["depends_on"].get("nodes", ()), self._find_mentioned_tables(code))
+        return find_dbt_ancestors(self._manifest, list(direct))
 
     def _iter_with_macros(self, node: Any, code: str) -> Iterator[str]:
         """Yield a part of a node's code, and then the macros that this part calls, directly or indirectly."""
         yield code
         words = set(list_words(code))
-        queue = [key for key in node.depends_on.macros if key.rpartition(".")[2].lower() in words]
+        queue = [key for key in node["depends_on"]["macros"] if key.rpartition(".")[2].lower() in words]
         for key in queue:
-            if macro := self._manifest.macros.get(key):
-                queue.extend(set(macro.depends_on.macros).difference(queue))
-                yield macro.macro_sql
+            if macro := self._manifest["macros"].get(key):
+                queue.extend(set(macro["depends_on"]["macros"]).difference(queue))
+                yield macro["macro_sql"]
 
     def _read_hook(self, node: Any, hook: str) -> None:
         texts = list(self._iter_with_macros(node, hook))
-        dialect = self._manifest.metadata.adapter_type or ""
+        dialect = self._manifest["metadata"].get("adapter_type") or ""
         targets = [
             each for text in texts for each in _iter_targets(text, dialect) if each.effect != "removes"
         ]
@@ -91,40 +100,45 @@ class UntracedModels:
         readable = self._list_readable(node, code)
         for target in set(targets):
             if _COMPUTED in target.name:
-                written = {node.unique_id, *self._find_mentioned_tables(code)}
+                written = {node["unique_id"], *self._find_mentioned_tables(code)}
             elif target.name == "this":
-                written = {node.unique_id}
+                written = {node["unique_id"]}
             else:
                 written = self._by_name.get(target.name, set[str]())
             if not written and target.is_certain:
                 self._created[target.name] |= readable
-            self.shared |= written - {node.unique_id}
+            self.shared |= written - {node["unique_id"]}
             for key in written:
                 self._add(key, readable)
                 if target.renamed:
                     self.renamed[key].add(target.renamed)
 
     def _add_readers_of_created_objects(self) -> None:
-        for node in self._manifest.nodes.values():
-            if not node.is_refable:
+        for node in self._manifest["nodes"].values():
+            if not _is_table(node):
                 continue
-            code = " ".join(self._iter_with_macros(node, node.raw_code))
+            code = " ".join(self._iter_with_macros(node, node["raw_code"]))
             # A hook that only writes a log table doesn't make its model a reader of that table.
             words = set(list_words(replace_references(code)))
-            if node.unique_id in self.inputs:
+            if node["unique_id"] in self.inputs:
                 words.update(list_words(" ".join(_list_hooks(node))))
             for name in words & self._created.keys():
-                self._add(node.unique_id, self._created[name])
+                self._add(node["unique_id"], self._created[name])
+
+
+def _is_table(node: Any) -> bool:
+    return node["resource_type"] in ("model", "seed", "snapshot")
 
 
 def _list_hooks(node: Any) -> list[str]:
     """Return the code that dbt runs before and after a node's query, or that of a project's hook."""
-    if node.resource_type == "operation":
-        return [node.raw_code]
-    if not node.is_refable:
+    if node["resource_type"] == "operation":
+        return [node["raw_code"]]
+    if not _is_table(node):
         return []
-    hooks = [hook.sql for hook in (*node.config.pre_hook, *node.config.post_hook)]
-    return [*hooks, header] if (header := node.config.get("sql_header")) else hooks
+    config = node["config"]
+    hooks = [hook["sql"] for hook in (*config.get("pre-hook", ()), *config.get("post-hook", ()))]
+    return [*hooks, header] if (header := config.get("sql_header")) else hooks
 
 
 def _iter_targets(code: str, dialect: str) -> Iterator[HookTarget]:

@@ -18,6 +18,7 @@ from comity.libraries.sql_tracing.dbt_manifest import find_dbt_ancestors, read_d
 from comity.node.client import CodedReason, ColumnAnnotationSpec, PermittedOutput
 from comity.node.client.problems import format_truncated_list
 from comity.protocol.decision_inputs.column_classes import PERSONAL, filter_listed_columns
+from comity.steps.dbt.internals import describe_manifest
 from comity.steps.dbt.materializations import has_side_effects_when_read
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.plan import DbtPlan, ModelResult
@@ -61,7 +62,7 @@ class UntracedValues:
 
     @cached_property
     def _untraced(self) -> UntracedModels:
-        return UntracedModels(self._manifest)
+        return UntracedModels(describe_manifest(self._manifest))
 
     def _list_upstream(self, key: str) -> set[str]:
         return find_dbt_ancestors(self._manifest.flat_graph, [key])
@@ -71,7 +72,7 @@ class UntracedValues:
         if self._manifest is None or not (self._untraced.inputs or self._marked):
             return set()
         upstream = self._list_upstream(model.id)
-        readable = set[str]().union(*(self._untraced.inputs.get(key, ()) for key in upstream))
+        readable = self._untraced.list_inputs(upstream)
         marked = [key for key in upstream if key in self._marked and key != model.id]
         return readable | find_dbt_ancestors(self._manifest.flat_graph, marked)
 
@@ -206,7 +207,7 @@ class UntracedValues:
         # An export's table may be from an earlier build, but a seed's hook can read only the seed itself.
         skipped = set[str]() if model.kind == "seed" else {model.id}
         for key in sorted(untraced.tables.keys() & (upstream | readable) - skipped):
-            node = untraced.tables[key]
+            node = self._manifest.nodes.get(key) or self._manifest.sources[key]
             # Any other table may have an unclassified copy that untraced code has made.
             is_original = node.resource_type in ("source", "seed") and key not in untraced.inputs
             if not (key in readable or is_original) or not (table := _find_table(model.adapter, node)):

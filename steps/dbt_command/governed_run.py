@@ -248,7 +248,8 @@ class GovernedRun:
                 name: list[str]() for name, status in self._statuses.items() if name and status != "success"
             }
             by_asset |= self._models.list_stop_codes(codes)
-            step.report_failure(codes, by_asset | {name: error.codes for name, error in local.items()})
+            by_asset |= {name: error.codes for name, error in local.items()}
+            step.report_failure(codes, by_asset, self._models.list_overwritten())
         client = RetryingClient(step.client, 0.0)
         self._models.report_refusals(step, client, step.name)
         for name, error in local.items():

@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import os
 import time
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -755,14 +755,19 @@ class StepLifecycle:
             raise
 
     def report_failure(
-        self, codes: Sequence[str] = (), by_asset: Mapping[str, list[str]] | None = None
+        self,
+        codes: Sequence[str] = (),
+        by_asset: Mapping[str, list[str]] | None = None,
+        overwritten: Iterable[str] = (),
     ) -> None:
         """Report that the step won't record its remaining outputs. Only a step that continues waits for the node."""
         response = self._rejected_second_decision or self.response
         if response.permit:
             # The step's own error matters more than a failure to report it.
             with contextlib.suppress(NodeError):
-                failure = FailureRequest(response.intent, self.request.run, list(codes), dict(by_asset or {}))
+                failure = FailureRequest(
+                    response.intent, self.request.run, list(codes), dict(by_asset or {}), sorted(overwritten)
+                )
                 (self.client if SUPERSEDED in codes else RetryingClient(self.client, 0.0)).report_failure(
                     failure
                 )

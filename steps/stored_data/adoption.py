@@ -41,6 +41,7 @@ from comity.steps.stored_data.project import (
     SelectedPartition,
     StoredProject,
 )
+from comity.steps.stored_data.untraced_adoptions import explain_possible_copies
 from comity.steps.stored_data.upstream_classes import add_upstream_classes
 from comity.steps.tables.formats import UnwritableError
 
@@ -150,12 +151,13 @@ class _Adoption:
         untraced = sorted(name for name, traced in upstream.items() if traced.is_untraced)
         uncompiled = sorted(name for name, traced in upstream.items() if traced.is_uncompiled)
         graph = ProjectGraph(project.parents if stale else {}, untraced, sorted(changed), uncompiled)
+        copies = explain_possible_copies(project, changed)
         plain = list[SelectedPartition]()
         filtered = list[SelectedPartition]()
         plans = records.plan_adoption([candidate for _, candidate in stale], graph)
         for (selected, _), plan in zip(stale, plans, strict=True):
             traced = upstream.get(selected.asset.name)
-            if reason := plan.reason or (traced.problem if traced else ""):
+            if reason := plan.reason or copies.get(selected.asset.name) or (traced.problem if traced else ""):
                 self.skip(selected, reason)
             else:
                 (filtered if plan.has_filter_lists else plain).append(selected)

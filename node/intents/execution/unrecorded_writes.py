@@ -1,8 +1,8 @@
-"""Opens a gap in an asset's latest record when the node refuses to record data that a step has already stored."""
+"""Opens a gap in an asset's latest record when data that a step has already stored can't be recorded."""
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Generator, Iterable
 from contextlib import contextmanager, suppress
 from http import HTTPStatus
 
@@ -35,6 +35,24 @@ def track_unrecorded_writes(core: CoalitionCore, request: MaterializationRequest
                     if is_stored_list or output.build is not None or output.bound_by == "nothing":
                         _remember_if_started(core, output, refusal)
         raise
+
+
+def remember_overwritten_outputs(core: CoalitionCore, intent_id: bytes, names: Iterable[str]) -> None:
+    """Open the gaps that a failed step reports, for the partitions that it has started and hasn't recorded."""
+    assets = {resolve_asset_id(core, name) for name in names}
+    for coalition, linked in list_linked_intents(core, intent_id) if assets else ():
+        intent = coalition.record_set.get(linked, Intent)
+        if intent is None or intent.member != core.identity.member:
+            continue
+        bodies = [record.body for record in list_intent_execution_records(coalition, linked)]
+        started = assets & {body.asset for body in bodies if isinstance(body, Start)}
+        recorded = {
+            (body.asset, body.partition) for body in bodies if isinstance(body, MaterializationRecord)
+        }
+        for group in intent.body.classes:
+            for item in group.items:
+                if group.asset in started and (group.asset, item.partition) not in recorded:
+                    remember_unrecorded_write(coalition, group.asset, item.partition, intent.header.realm)
 
 
 def _remember_if_started(

@@ -317,3 +317,44 @@ def test_export_cannot_rename_a_personal_column_of_an_allowlisted_parent(shop):
     )
     shop.dbt("build", "-s", "+second").expect(1, first="success", second="error")
     assert ("second",) not in shop.query("show tables")
+
+
+@pytest.mark.parametrize("runner", ["command", "dagster"])
+def test_failed_follow_up_decision_after_the_build_opens_a_blocking_gap(shop, monkeypatch, runner):
+    people = 'internal\ncolumn_classes = { personal = ["last_name"] }'
+    prepare(shop, policy=build_policy(people=people))
+    shop.query(
+        "create table names as select i as id, 'Zorb' || chr(97 + i::int) as last_name from range(20) n(i)"
+    )
+    harmless = "select id, 'none' as contact from {{ ref('people') }}"
+    shop.write(people="from names", staged=harmless, renamed=select("staged"))
+    shop.dbt("build").expect(0)
+    hook = "update {{ this }} set contact = last_name from {{ ref('people') }} where people.id = staged.id"
+    shop.write(staged=f"{{{{ config(post_hook={hook!r}) }}}} {harmless}")
+    decide_step = bridge_routes._decide_step
+
+    async def refuse_follow_ups(at, body):
+        if body.follows:
+            raise RequestRefusedError("not_found", "Not Found", 404)
+        return await decide_step(at, body)
+
+    def ignore_failures(start):
+        yield from start("customers", "people", "staged").stream()
+        yield from start("renamed").stream()
+
+    with monkeypatch.context() as patch:
+        patch.setattr(bridge_routes, "_decide_step", refuse_follow_ups)
+        if runner == "command":
+            shop.dbt("build").expect(1, staged="error")
+        else:
+            assert run_step(shop, ignore_failures).success
+    assert "Zorb" in str(shop.query("from staged"))
+    assert "Zorb" not in str(shop.query("from renamed"))
+
+    # Without the hook, nothing but the gap shows that the table has personal values.
+    shop.write(staged=harmless)
+    result = shop.materialize("build", exclude="customers people staged")
+    assert ("Zorb" in str(shop.query("from feed")), result.success) == (False, False)
+
+    shop.dbt("run", "-s", "staged").expect(0)
+    assert shop.materialize("build", exclude="customers people staged").success

@@ -1,14 +1,22 @@
 """Tests that models are compared with the personal columns that Python models, functions, and hooks can read."""
 
 import json
+import os
 import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
 
 import dagster as dg
 import duckdb
 import pytest
 from dagster_dbt.core import resource
 
+from command_line import run_comity
+from dbt_commands import DbtCommand
 from dbt_locations import build_dbt_definitions
+from dbt_processes import DBT, run_dbt
 from dbt_shop import select
 from study_coalitions import build_policy_toml
 
@@ -340,3 +348,59 @@ def test_audit_mode_predicts_the_refusals_for_a_rename_and_for_unparsed_sql(shop
     assert shop.build(runner)
 
     assert read_predicted_codes(shop) == {f"{name}_feed": "personal_kept" for name in models}
+
+
+def adopt(shop):
+    report = shop.node.comity("adopt", "*", "--dbt", shop.folder, "--allow-skip")
+    return set(report.get("not_adoptable", ()))
+
+
+def test_adoption_skips_models_that_may_have_copies_until_they_are_rebuilt(shop):
+    start(shop, "sent")
+    internal, downstream = write_mistakes(shop)
+    run_dbt([DBT, "build"], shop.folder).check_returncode()
+
+    # The macro computes its target, so it counts as writing to the source of `staged`.
+    assert adopt(shop) == {*internal, *downstream, "staged", "harmless", "harmless_feed"}
+
+    shop.dbt("run").expect(0)
+    assert not adopt(shop)
+    assert "personal_kept" in export_table(shop, "by_python_feed", status=1)[0]
+    assert export_table(shop, "harmless")[1].count("annual") == 60
+
+
+def test_adoption_accepts_untraced_code_that_reads_no_personal_column(shop):
+    start(shop, "sent")
+    entries = {"*/customers": 'internal\ncolumn_classes = { personal = ["email"] }', "*/*": "internal"}
+    shop.harness.change_policy("home", [shop.node], build_policy_toml(entries))
+    shop.write(staged="select 1 as id, 'annual' as plan", below=select("harmless"))
+    write_python(shop, "harmless", "id, plan")
+    shop.write(hooked=select("customers", post_hook="update {{ this }} set region = email"))
+    run_dbt([DBT, "build"], shop.folder).check_returncode()
+
+    assert adopt(shop) == {"hooked"}
+
+
+def test_local_node_does_not_adopt_a_deferred_table_that_may_have_copies(shop):
+    start(shop, "feed")
+    outputs = {name: {"type": "duckdb", "path": "shop.duckdb", "schema": name} for name in ("prod", "ci")}
+    (shop.folder / "profiles.yml").write_text(json.dumps({"shop": {"target": "prod", "outputs": outputs}}))
+    shop.write(staged=f"select * from {PEOPLE}", feed=select("by_python"))
+    write_python(shop, "by_python", "id, last_name as plan")
+    run_dbt([DBT, "run", "-s", "+by_python"], shop.folder).check_returncode()
+    shutil.copytree(shop.folder / "target", shop.folder / "state")
+    run_comity("policy", "template", shop.folder / "comity", status=0)
+    (shop.folder / "comity/policy.toml").write_text(build_policy(["feed"]))
+    local = {"COMITY_LOCAL": "1", "XDG_STATE_HOME": str(shop.harness.directory / "state")}
+
+    def build(*selected):
+        options = ("--defer", "--state", "state", "--target", "ci")
+        return DbtCommand(shop.folder, "--json", "run", "-s", *selected, *options, **local)
+
+    try:
+        assert build("feed").expect(1).report["models"]["feed"]["causes"] == ["input_without_lineage"]
+        report = build("by_python", "feed").expect(1, by_python="success").report
+        assert report["models"]["feed"]["causes"] == ["personal_kept"]
+    finally:
+        program = Path(sys.prefix, "bin/comity")
+        subprocess.run([program, "node", "stop"], cwd=shop.folder, env=os.environ | local, check=False)
