@@ -24,7 +24,7 @@ from comity.node.client import NodeError
 from comity.node.client.adoption_schemas import HookWrite
 from comity.node.client.stored_data_client import StoredDataClient
 from comity.steps.dbt.backups import list_backups
-from comity.steps.dbt.hook_sql import find_hook_targets, guess_effect, list_words
+from comity.steps.dbt.hook_sql import find_hook_targets, may_write
 from comity.steps.dbt.internals import get_task_adapter
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.patching import patch_method
@@ -100,7 +100,7 @@ class _HookWatcher:
         # A model's own query writes nothing, and is slow to parse.
         if query := getattr(self._manifest.nodes.get(running), "compiled_code", None):
             sql = sql.replace(query.strip(), "select 1")
-        if guess_effect(list_words(sql)) is None:
+        if not may_write(sql):
             return
         for target in find_hook_targets(sql, self._adapter.type()):
             for node in self.tables.get(target.name, ()):

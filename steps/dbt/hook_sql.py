@@ -15,6 +15,7 @@ CACHED_HOOKS_MAX: Final = 256
 _ADDING_WORDS: Final = frozenset({"insert", "merge", "copy", "upsert", "into", "swap", "exchange"})
 _CHANGING_WORDS: Final = frozenset({"update", "rename", "using", "call"})
 _REMOVING_WORDS: Final = frozenset({"delete", "truncate"})
+_WRITING_WORDS: Final = _ADDING_WORDS | _CHANGING_WORDS | _REMOVING_WORDS | {"create", "alter"}
 _CREATED_KINDS: Final = frozenset({"table", "view", "function", "macro", "procedure"})
 _METADATA_COMMANDS: Final = frozenset({"grant", "revoke", "comment", "analyze", "vacuum", "cluster", "set"})
 
@@ -47,12 +48,17 @@ def list_words(text: str) -> list[str]:
     return re.findall(r"\w+", text.lower())
 
 
+def may_write(sql: str) -> bool:
+    """Check whether `find_hook_targets` could find anything, which is much faster than parsing the statements."""
+    return not _WRITING_WORDS.isdisjoint(list_words(sql))
+
+
 def guess_effect(words: list[str]) -> Effect | None:
     """Return the strongest effect that code with these words may have, if it can't be parsed."""
     found = set(words)
     if found & _ADDING_WORDS or ("create" in found and found & _CREATED_KINDS and "index" not in found):
         return "adds"
-    if found & _CHANGING_WORDS:
+    if found & _CHANGING_WORDS or ({"alter", "add"} <= found and found & {"column", "default"}):
         return "changes"
     return "removes" if found & _REMOVING_WORDS else None
 

@@ -15,7 +15,7 @@ from comity.libraries.sql_tracing.dbt_manifest import list_direct_inputs
 from comity.node.client import CodedReason
 from comity.node.client.relation_schemas import RelationsResponse
 from comity.node.client.stored_data_schemas import EXPORT_PROTECTION
-from comity.steps.dbt.hook_sql import find_hook_targets, guess_effect, list_words
+from comity.steps.dbt.hook_sql import find_hook_targets, may_write
 from comity.steps.dbt.internals import get_task_adapter
 from comity.steps.dbt.model import get_dbt_error_class
 from comity.steps.dbt.patching import patch_method
@@ -25,7 +25,8 @@ from comity.steps.dbt.relations import identify_relation
 from comity.steps.enforcement.obligations import NOT_ENFORCEABLE
 
 _WRITTEN_NAME: Final = re.compile(
-    r"\b(?:into|update|merge|copy|table)\s+(?:only\s+)?(?:[^\s(]+\.)?\W?(\w+)", re.IGNORECASE
+    r"\b(?:into|update|merge|copy|table)\s+(?:if\s+exists\s+)?(?:only\s+)?(?:[^\s(]+\.)?\W?(\w+)",
+    re.IGNORECASE,
 )
 """Finds the targets in a statement that can't be parsed, which may also mention an export that it only reads."""
 
@@ -50,6 +51,8 @@ class _WriteCheck:
         self._manifest = manifest
         self._results_path = Path(plan.results)
         self._predicted = {key for key, permitted in plan.predicted.items() if permitted.export is not None}
+        self._audited = set(plan.predicted)
+        self._selected = {*plan.models, *plan.predicted}
         self.enforced = set[str]()
         rules = RelationRules(known)
         for key, node in manifest.nodes.items():
@@ -80,12 +83,14 @@ class _WriteCheck:
         for export, table in self._iter_writes(str(arguments.get("sql")), running):
             results = ModelResultsFile(self._results_path)
             # A view's own check covers what was written to its tables before its build.
-            if table.unique_id != export and export not in results.read_latest():
+            if table.unique_id != export and export in self._selected and export not in results.read_latest():
                 continue
             cause = _explain_write(self._manifest.nodes[export], table, running)
             if export in self.enforced:
                 raise get_dbt_error_class()(f"Comity: {cause.message}")
-            results.append_predicted_write(export, cause)
+            # The model that runs the statement would fail. The report has no entry for a project's hook.
+            is_audited = running is not None and running.unique_id in self._audited
+            results.append_predicted_write(running.unique_id if is_audited else export, cause)
         return original()
 
     def _iter_writes(self, sql: str, running: Any) -> Iterator[tuple[str, Any]]:
@@ -93,8 +98,7 @@ class _WriteCheck:
         # A model's own query writes nothing, and is slow to parse.
         if running is not None and running.is_refable and (query := getattr(running, "compiled_code", None)):
             sql = sql.replace(query.strip(), "select 1")
-        words = list_words(sql)
-        if guess_effect(words) in (None, "removes"):
+        if not may_write(sql):
             return
         text = sql.lower()
         others = [
@@ -120,5 +124,5 @@ def _explain_write(export: Any, table: Any, running: Any) -> CodedReason:
         fix = f"Move the statement into the `post_hook` of {export.name}."
     else:
         problem = f"{writer} writes to {table.name} after Comity has checked the export {export.name}, a view of it."
-        fix = f"Set `materialized='table'` for {export.name}."
+        fix = f"Set `materialized='table'` for {export.name}, and rebuild it."
     return CodedReason(NOT_ENFORCEABLE, message=f"{problem} {fix}")

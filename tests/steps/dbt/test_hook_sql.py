@@ -2,7 +2,7 @@
 
 import pytest
 
-from comity.steps.dbt.hook_sql import find_hook_targets
+from comity.steps.dbt.hook_sql import find_hook_targets, may_write
 
 
 @pytest.mark.parametrize(
@@ -35,6 +35,9 @@ from comity.steps.dbt.hook_sql import find_hook_targets
         ("duckdb", "alter table customers rename last_name to plan", "changes"),
         ("postgres", "alter table customers rename last_name to plan", "changes"),
         ("postgres", "alter table customers alter plan type text using last_name", "changes"),
+        ("duckdb", "alter table customers add note text default 'Abernathy'", "changes"),
+        ("postgres", "do $$ begin alter table customers add column note text; end $$", "changes"),
+        ("duckdb", "create table customers as from others; create index ids on customers (id)", "adds"),
         ("postgres", "truncate others, customers", "removes"),
         ("duckdb", "delete from customers", "removes"),
         ("postgres", "comment on table others is 'loaded into customers'", None),
@@ -50,3 +53,4 @@ def test_finds_the_effect_on_a_table(adapter, sql, effect):
     effects = {target.effect for target in find_hook_targets(sql, adapter) if target.name == "customers"}
 
     assert effects == ({effect} if effect else set())
+    assert may_write(sql) or not effect

@@ -80,6 +80,10 @@ def test_table_behind_an_export_view_cannot_be_written_after_the_check(shop):
     shop.dbt("run").expect(1, feed="success")
     assert shop.query("from feed") == [("annual",)]
 
+    shop.write(other="select 1 as n")
+    shop.dbt("run", "-s", "other").expect(1, other="success")
+    assert shop.query("from feed") == [("annual",)]
+
     shop.write(feed=select("between", materialized="table"))
     shop.dbt("run").expect(0)
     assert shop.query("from feed") == [("annual",)]
@@ -99,6 +103,15 @@ def test_audit_mode_predicts_the_refusal(shop, runner, monkeypatch):
     entries = [entry for entry in entries if entry["in_newest"] and entry["outcome"] == "refuse"]
     codes = {entry["asset"].partition("/")[2]: entry["code"] for entry in entries}
     assert codes == {"feed": "restriction_not_enforceable"}
+
+
+def test_other_hook_cannot_add_a_column_to_an_export(shop):
+    start(shop)
+    shop.write(report=select("feed", post_hook="alter table feed add column note text default 'Abernathy'"))
+
+    shop.dbt("run").expect(1, feed="success", report="error")
+
+    assert shop.query("from feed") == [("annual",)]
 
 
 def test_statement_that_cannot_be_parsed_may_read_an_export_but_not_write_it(shop):
