@@ -1,4 +1,7 @@
-"""Finds the dbt nodes whose values Comity can't trace: Python models, functions, and the tables that hooks write.
+"""Finds the dbt nodes whose values Comity can't trace, because they come from code other than a model's own SQL.
+
+These are Python models, functions, the tables that hooks write, the models whose Jinja fetches values, and those whose
+custom materialization changes rows.
 
 Only the project's uncompiled code is read, so the result also covers models that the current command doesn't build. It
 errs on the side of too many nodes, which only costs a comparison of values (see `steps/dbt/untraced_values.py`).
@@ -15,8 +18,10 @@ from comity.libraries.sql_tracing.columns import PLACEHOLDER_PREFIX
 from comity.libraries.sql_tracing.dbt_forecast import replace_references
 from comity.libraries.sql_tracing.dbt_manifest import find_dbt_ancestors
 from comity.steps.dbt.hook_sql import HookTarget, find_hook_targets, guess_effect, list_words
+from comity.steps.dbt.untraced_jinja import JINJA, changes_rows, fetches_values, list_calls
 
-_JINJA: Final = re.compile(r"\{\{.*?\}\}|\{%.*?%\}", re.DOTALL)
+UNTRACED_CODE: Final = "a Python model, function, hook, macro, or custom materialization"
+_PARENT_ADAPTERS: Final = {"redshift": "postgres", "databricks": "spark"}
 _STATEMENT_END: Final = re.compile(r"\{%-?\s*end(?:set|call)\s*-?%\}")
 _VARIABLE: Final = re.compile(r"\{\{-?\s*(?:env_)?var\(.*\}\}", re.DOTALL)
 """Matches a hook whose whole statement is the value of a variable."""
@@ -48,6 +53,17 @@ class UntracedModels:
         for key, table in self.tables.items():
             for name in (table["name"], table.get("identifier") or table["alias"]):
                 self._by_name[name.lower()].add(key)
+        self._adapter_type: str = manifest["metadata"].get("adapter_type") or ""
+        self._adapters = {"default", self._adapter_type, _PARENT_ADAPTERS.get(self._adapter_type, "default")}
+        """The adapters whose variants of a macro dbt can dispatch to."""
+        self._macros = defaultdict[str, list[str]](list)
+        """The code of the project's and its packages' macros, by name, including the variants for this adapter."""
+        for key, macro in manifest["macros"].items():
+            _, package, name = key.split(".", 2)
+            # The built-in macros only fetch metadata and store a model's SQL.
+            if package != "dbt" and package.removeprefix("dbt_") not in self._adapters:
+                adapter, _, dispatched = name.partition("__")
+                self._macros[dispatched if adapter in self._adapters else name].append(macro["macro_sql"])
         self._created = defaultdict[str, set[str]](set)
         """The same as `inputs` for what hooks create outside the project, such as temporary tables, by name."""
 
@@ -56,6 +72,8 @@ class UntracedModels:
         for key, node in manifest["nodes"].items():
             if node.get("language") == "python":
                 self._add(key, self._list_readable(node, node["raw_code"]))
+            if _is_table(node):
+                self._read_jinja(node)
             for hook in _list_hooks(node):
                 self._read_hook(node, hook)
         if any(self._created.values()):
@@ -88,9 +106,30 @@ class UntracedModels:
                 queue.extend(set(macro["depends_on"]["macros"]).difference(queue))
                 yield macro["macro_sql"]
 
+    def _list_custom_macros(self, names: Iterable[str]) -> list[str]:
+        """Return the code of some macros and of those that they call. `depends_on` omits calls under `if execute`."""
+        queue = list(names)
+        texts: list[str] = []
+        for name in queue:
+            for text in self._macros.get(name, ()):
+                texts.append(text)
+                queue.extend(list_calls(text).difference(queue))
+        return texts
+
+    def _read_jinja(self, node: Any) -> None:
+        """Add a node if its Jinja fetches values, or if its materialization does more than store its query."""
+        code = replace_references(node["raw_code"])
+        texts = [code, *self._list_custom_macros(list_calls(code))]
+        if any(map(fetches_values, texts)):
+            self._add(node["unique_id"], self._list_readable(node, " ".join(texts)))
+        prefix = f"materialization_{node['config'].get('materialized')}"
+        texts = self._list_custom_macros({f"{prefix}_{adapter}" for adapter in self._adapters})
+        if any(map(changes_rows, texts)):
+            self._add(node["unique_id"], self._list_readable(node, " ".join(texts)))
+
     def _read_hook(self, node: Any, hook: str) -> None:
         texts = list(self._iter_with_macros(node, hook))
-        dialect = self._manifest["metadata"].get("adapter_type") or ""
+        dialect = self._adapter_type
         targets = [
             each for text in texts for each in _iter_targets(text, dialect) if each.effect != "removes"
         ]
@@ -145,11 +184,11 @@ def _iter_targets(code: str, dialect: str) -> Iterator[HookTarget]:
     """Yield what a hook or macro writes. If Jinja computes a name, the target's name contains `_COMPUTED`."""
     sql = replace_references(code)
     # Jinja can build a statement from strings, and pass it to `run_query`.
-    strings = re.findall(r"""'[^']*'|"[^"]*\"""", " ".join(_JINJA.findall(sql)))
+    strings = re.findall(r"""'[^']*'|"[^"]*\"""", " ".join(JINJA.findall(sql)))
     if effect := guess_effect(list_words(" ".join(strings))):
         yield HookTarget("", _COMPUTED, effect)
     if _VARIABLE.fullmatch(sql.strip()):
         yield HookTarget("", _COMPUTED, "adds")
     sql = _STATEMENT_END.sub(";", sql)
-    sql = _JINJA.sub(lambda jinja: _COMPUTED if jinja[0].startswith("{{") else " ", sql)
+    sql = JINJA.sub(lambda jinja: _COMPUTED if jinja[0].startswith("{{") else " ", sql)
     yield from find_hook_targets(sql, dialect)

@@ -13,12 +13,12 @@ from typing import Final
 from comity.libraries.sql_tracing.dbt_manifest import find_dbt_ancestors
 from comity.node.client.column_schemas import ColumnClassesRequest
 from comity.protocol.decision_inputs.column_classes import PERSONAL
-from comity.steps.dbt.untraced_models import UntracedModels
+from comity.steps.dbt.untraced_models import UNTRACED_CODE, UntracedModels
 from comity.steps.stored_data.project import StoredProject
 from comity.steps.stored_data.upstream_classes import list_with_ancestors
 
 _REASON: Final = (
-    "A Python model, function, or hook may have copied personal values into it, which only a build can detect."
+    f"Only a build can detect whether {UNTRACED_CODE} has copied personal values into it."
     " Materialize the asset again."
 )
 
