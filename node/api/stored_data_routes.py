@@ -33,6 +33,7 @@ from comity.node.derived_state.automation_credentials import get_default_environ
 from comity.node.derived_state.descriptions import save_description
 from comity.node.derived_state.inspected_relations import collect_known_relations
 from comity.node.derived_state.model_lineage import find_model_lineage, save_model_lineage
+from comity.node.derived_state.record_gaps import list_overwritten_assets
 from comity.node.derived_state.relations import RelationIndex
 from comity.node.derived_state.replaced_versions import describe_latest_record
 from comity.node.intents.deciding.adoption_plans import AdoptionPlanner
@@ -121,6 +122,9 @@ async def find_relations(at: NodeContextParam, body: RelationsRequest) -> Respon
     if body.defined:
         response.column_classes.extend(await at.service.call(_list_column_classes, at.core))
         response = await at.service.call(index.add_project_history, response)
+        response.overwritten.extend(
+            await at.service.call(list_overwritten_assets, at.core, body.defined, realm)
+        )
     targets = at.dependencies.config.production_targets
     if realm == PRODUCTION:
         response.production_targets.extend(targets)

@@ -152,3 +152,5 @@ class RelationsResponse:
     """The hex keys of the column names and patterns that the policies make personal in any `defined` asset."""
     untraced_keys: dict[str, str] = field(default_factory=dict[str, str])
     """If the request has `defined` assets, the `untraced_keys` of the builds that have any, by dbt's unique ID."""
+    overwritten: list[str] = field(default_factory=list[str])
+    """The `defined` assets whose latest build was stored but not recorded."""

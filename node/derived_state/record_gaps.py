@@ -130,9 +130,28 @@ def remember_lost_writes(core: CoalitionCore, known: KnownWrites, realm: str) ->
 
 def remember_unrecorded_write(core: CoalitionCore, asset: str, partition: str, realm: str) -> None:
     """Save that a partition's latest version was overwritten by a step whose result the node didn't record."""
-    for _, version in list_latest_versions(core, asset, partition, realm)[:1]:
-        if version.header.realm == realm:
-            _save_lost_write(core, version, _UNRECORDED)
+    if version := _find_own_version(core, asset, partition, realm):
+        _save_lost_write(core, version, _UNRECORDED)
+    else:
+        # No record can have a gap yet, but the next build may keep these rows.
+        core.coalitions.node_state.save(VersionFactsRow(realm, asset, partition, 0, b"", _UNRECORDED))
+
+
+def list_overwritten_assets(core: CoalitionCore, names: Iterable[str], realm: str) -> list[str]:
+    """Return the names of the assets that have an unrecorded write, even if they have no record at all."""
+    assets = set[str]()
+    for row in core.coalitions.node_state.find_all(VersionFactsRow, realm):
+        if row.has_lost_write == _UNRECORDED:
+            version = _find_own_version(core, row.asset, row.partition, realm)
+            if row.generation == (version.body.generation if version else 0):
+                assets.add(row.asset)
+    return [name for name in names if assets and resolve_asset_id(core, name) in assets]
+
+
+def _find_own_version(core: CoalitionCore, asset: str, partition: str, realm: str) -> Version | None:
+    """Return a partition's latest version, unless a preview only inherits it from production."""
+    latest = list_latest_versions(core, asset, partition, realm)[:1]
+    return next((version for _, version in latest if version.header.realm == realm), None)
 
 
 def _save_lost_write(core: CoalitionCore, version: Version, lost_write: int) -> None:

@@ -183,7 +183,7 @@ class VersionFactsRow(NodeRow, frozen=True):
     """Local facts about a partition's latest version. See `node/derived_state/record_gaps.py`.
 
     Attributes:
-        generation: the version that the row describes. The row is ignored once there is a later version.
+        generation: the version that the row describes, or 0 if there is none. A later version outdates the row.
         view_sources: if the version is a view, the IDs of the assets that it reads, as JSON. Otherwise empty.
         has_lost_write: 1 if a pipeline found a later write whose record a restore lost, or 2 if the node
             refused to record a later write.

@@ -1,6 +1,6 @@
 """Compares a dbt model's values with the personal columns that untraced code in or upstream of it can read.
 
-Comity can't tell from the code whether a Python model, a function, or a hook has put personal data into a column. An
+Comity can't tell from the code whether a Python model or a hook, for example, has put personal data into a column. An
 export with such a copy is refused, and an internal model's record gets the class. The node also remembers which tables
 are affected, because the rows can outlast the code.
 """
@@ -17,14 +17,14 @@ from typing import TYPE_CHECKING, Any, Final
 from comity.libraries.sql_tracing.dbt_manifest import find_dbt_ancestors, read_dbt_columns
 from comity.node.client import CodedReason, ColumnAnnotationSpec, PermittedOutput
 from comity.node.client.problems import format_truncated_list
-from comity.protocol.decision_inputs.column_classes import PERSONAL, filter_listed_columns
+from comity.protocol.decision_inputs.column_classes import PERSONAL, PLAIN, filter_listed_columns
 from comity.steps.dbt.internals import describe_manifest
 from comity.steps.dbt.materializations import has_side_effects_when_read
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.plan import DbtPlan, ModelResult
 from comity.steps.dbt.quarantine import quarantine_relation
 from comity.steps.dbt.table_changes import drop_relation
-from comity.steps.dbt.untraced_models import UntracedModels
+from comity.steps.dbt.untraced_models import UNTRACED_CODE, UntracedModels
 from comity.steps.enforcement.column_names import find_replaced_columns
 from comity.steps.enforcement.export_checks import build_personal_data_error, get_columns_to_scan
 from comity.steps.engines.engine_base import Engine, EngineFailedError, EngineUnavailableError
@@ -42,9 +42,7 @@ ORDERED_ROWS_MAX: Final = 100_000
 """The number of rows up to which a column is fetched whole, because order and frequencies are evidence of a copy."""
 DISTINCT_VALUES_MAX: Final = 10_000_000
 """The number of distinct values that are fetched from a longer column. They have to fit in memory."""
-_UNCOMPARED: Final = (
-    "depends on a Python model, function, or hook, and can't be compared with its personal inputs"
-)
+_UNCOMPARED: Final = f"depends on {UNTRACED_CODE}, and can't be compared with its personal inputs"
 _DATE: Final = re.compile(r"\d{4}-\d\d-\d\d")
 _WORD: Final = re.compile(r"[^\W\d_]{2,}")
 
@@ -59,6 +57,8 @@ class UntracedValues:
         """The `RelationBuild.untraced_keys` of each model that has them, including this command's builds."""
         self._with_copies = set[str]()
         """The models in which this command has found copies."""
+        self._overwritten = {key for key, name in plan.names.items() if name in plan.relations.overwritten}
+        """The models that may have rows from a build without a record, whose untraced code may be gone."""
 
     @cached_property
     def _untraced(self) -> UntracedModels:
@@ -69,21 +69,26 @@ class UntracedValues:
 
     def _find_readable(self, model: DbtModel) -> set[str]:
         """Return the nodes whose values may have reached a model's query or table without being traced."""
-        if self._manifest is None or not (self._untraced.inputs or self._marked):
+        if self._manifest is None or not (self._untraced.inputs or self._marked or self._overwritten):
             return set()
         upstream = self._list_upstream(model.id)
         readable = self._untraced.list_inputs(upstream)
         marked = [key for key in upstream if key in self._marked and key != model.id]
+        if self._may_keep_unrecorded_rows(model):
+            readable |= upstream
         return readable | find_dbt_ancestors(self._manifest.flat_graph, marked)
 
-    def _collect_personal_keys(self, nodes: set[str]) -> set[str]:
+    def _may_keep_unrecorded_rows(self, model: DbtModel) -> bool:
+        return model.id in self._overwritten and model.materialized not in ("table", "view", "seed")
+
+    def _collect_personal_keys(self, nodes: set[str], *, with_other_classes: bool = False) -> set[str]:
         """Return the keys of the columns that are personal in some nodes, according to their permits or builds."""
         keys = set[str]()
         for key in nodes:
             keys |= split_column_keys(self._marked.get(key, ""))
             permitted = self._plan.predicted.get(key) or self._plan.models.get(key)
             for entry in permitted.classed if permitted else ():
-                if entry.column_class == PERSONAL:
+                if entry.column_class == PERSONAL or (with_other_classes and entry.column_class != PLAIN):
                     keys |= split_column_keys(entry.made)
         return keys
 
@@ -91,6 +96,7 @@ class UntracedValues:
         """Add what later commands need in order to check the exports downstream, and to recognize a renamed export."""
         if not keeps_rows:
             self._marked.pop(model.id, None)
+            self._overwritten.discard(model.id)
         readable = self._find_readable(model)
         if readable or model.id in self._marked:
             keys = self._collect_personal_keys({model.id, *readable})
@@ -127,7 +133,8 @@ class UntracedValues:
             return {}
         # If an upstream model was compared after the last write to its table, its classes are traced from there.
         compared = self._marked.keys() - self._untraced.shared - {model.id}
-        if (self._list_upstream(model.id) - compared).isdisjoint(self._untraced.inputs):
+        is_traced = (self._list_upstream(model.id) - compared).isdisjoint(self._untraced.inputs)
+        if is_traced and not self._may_keep_unrecorded_rows(model):
             return {}
         with model.read_committed_state():
             names = self._list_unclassified_columns(model, permitted)
@@ -204,12 +211,14 @@ class UntracedValues:
         upstream = self._list_upstream(model.id)
         keys = self._collect_personal_keys(upstream | readable)
         keys |= split_column_keys(self._plan.relations.personal_keys)
+        classified = self._collect_personal_keys(upstream | readable, with_other_classes=True)
+        written = untraced.inputs.keys() | self._marked.keys()
         # An export's table may be from an earlier build, but a seed's hook can read only the seed itself.
         skipped = set[str]() if model.kind == "seed" else {model.id}
         for key in sorted(untraced.tables.keys() & (upstream | readable) - skipped):
             node = self._manifest.nodes.get(key) or self._manifest.sources[key]
             # Any other table may have an unclassified copy that untraced code has made.
-            is_original = node.resource_type in ("source", "seed") and key not in untraced.inputs
+            is_original = node.resource_type in ("source", "seed") and key not in written
             if not (key in readable or is_original) or not (table := _find_table(model.adapter, node)):
                 continue
             own_keys = keys | self._list_declared_keys(key)
@@ -220,7 +229,7 @@ class UntracedValues:
                     # The node has already decided on an export's column that has a personal column's name.
                     label = name if is_personal else f"{name} (renamed by a hook)"
                     yield _open_column(model.engine, table, name, node.name, label)
-                elif is_original and not is_personal:
+                elif is_original and not is_personal and not _has_key(name, classified):
                     yield _open_column(model.engine, table, name, node.name, "")
 
 
@@ -314,7 +323,9 @@ def _match_values(
     from comity.steps.enforcement.copy_matching import find_copied_columns
     from comity.steps.tables.column_values import LazyColumn
 
-    return find_copied_columns([LazyColumn(name, len(values), lambda: values)], inputs, lambda _: sources)
+    # Any loaded column that isn't a source can explain a match, which a personal column must never do.
+    loaded = [*sources, *(each for each in inputs if not each.is_classified)]
+    return find_copied_columns([LazyColumn(name, len(values), lambda: values)], loaded, lambda _: sources)
 
 
 def _find_copies(engine: Engine, rows: str, names: list[str], inputs: list[InputColumn]) -> dict[str, str]:
@@ -333,6 +344,6 @@ def _find_copies(engine: Engine, rows: str, names: list[str], inputs: list[Input
             for match in _match_values(name, values, inputs, sources):
                 if match.extent != "doubtful" or has_dates:
                     source = f"`{match.source.name}` in {match.source.asset}"
-                    reason = f"has values from {source}, which a Python model, function, or hook can read"
+                    reason = f"has values from {source}, which {UNTRACED_CODE} can read"
                     reasons.setdefault(name, reason)
     return reasons

@@ -13,6 +13,8 @@ import duckdb
 import pytest
 from dagster_dbt.core import resource
 
+from comity.node.api import bridge_routes
+from comity.node.client.problems import RequestRefusedError
 from command_line import run_comity
 from dbt_commands import DbtCommand
 from dbt_locations import build_dbt_definitions
@@ -33,6 +35,13 @@ MACRO = """{% macro fill(table) %}{% if execute %}
 FUNCTION = "create or replace macro plan_of(wanted) as (select last_name from raw.people where id = wanted)"
 CREATE_FUNCTION = """{% macro duckdb__scalar_function_sql(name) %}
 create or replace macro {{ name }}(wanted) as {{ model.compiled_code }}{% endmacro %}"""
+LIST_VALUES = """{% macro list_values(table, column) %}{% if execute %}
+{{ run_query('select ' ~ column ~ ' from ' ~ table).columns[0].values() | list }}
+{% endif %}{% endmacro %}"""
+ENRICHED = """{% materialization enriched, default %}{% call statement('main') %}
+create or replace table {{ this }} as {{ sql }}; update {{ this }} set plan = last_name
+{% endcall %}{{ adapter.commit() }}{{ return({'relations': [this.incorporate(type='table')]}) }}
+{% endmaterialization %}"""
 CLASSES = '[column_classes]\npersonal = ["last_name", "born"]\n'
 SCRATCH = "create or replace temp table scratch as select id, last_name as plan from raw.people"
 
@@ -174,6 +183,55 @@ def test_name_with_digits_and_hyphens_is_found_in_a_greeting(shop):
     write_python(shop, "greeted", "id, 'Dear ' || last_name || ',' as plan")
 
     shop.dbt("run").expect(1, greeted="success", feed="error")
+
+
+def test_copy_in_another_table_does_not_explain_a_name(shop):
+    start(shop, "feed")
+    shop.write(staged=f"select * from {PEOPLE}", feed=select("greeted"))
+    shop.write(unrelated=configure(f"select id, plan from {PEOPLE}", post_hook="{{ fill(this) }}"))
+    write_python(shop, "greeted", "id, 'Dear ' || last_name as plan")
+    shop.dbt("run", "-s", "staged", "unrelated").expect(0)
+
+    shop.dbt("run").expect(1, greeted="success", feed="error")
+
+
+def test_values_from_jinja_or_from_a_materialization_are_compared(shop):
+    start(shop, "listed_feed", "enriched_feed", "harmless_feed")
+    shop.write("macros", list_values=LIST_VALUES, enriched=ENRICHED)
+    listed = "select 1 as id, unnest({{ list_values(source('crm', 'people'), '%s') }}) as plan"
+    shop.write(listed=listed % "last_name", harmless=listed % "plan")
+    shop.write(enriched=configure(f"from {PEOPLE}", materialized="enriched"))
+    for name in ("listed", "enriched", "harmless"):
+        shop.write(**{f"{name}_feed": f"select id, plan from {{{{ ref('{name}') }}}}"})
+
+    shop.dbt("run").expect(1, listed_feed="error", enriched_feed="error", harmless_feed="success")
+
+    assert list_leaking_tables(shop) == {"listed", "enriched"}
+
+
+@pytest.mark.parametrize(("runner", "has_record"), [("command", False), ("dagster", True)])
+def test_rows_of_an_unrecorded_build_are_compared_without_the_hook(shop, monkeypatch, runner, has_record):
+    start(shop, "sent")
+    query = f"select id, plan from {PEOPLE} {{% if is_incremental() %}} where false {{% endif %}}"
+    if has_record:
+        shop.write(hooked=configure(query, materialized="incremental"))
+        shop.dbt("run").expect(0)
+    decide_step = bridge_routes._decide_step
+
+    async def refuse_follow_ups(at, body):
+        if body.follows:
+            raise RequestRefusedError("not_found", "Not Found", 404)
+        return await decide_step(at, body)
+
+    shop.write(hooked=configure(query, materialized="incremental", post_hook=COPY))
+    with monkeypatch.context() as patch:
+        patch.setattr(bridge_routes, "_decide_step", refuse_follow_ups)
+        shop.dbt("run").expect(1, hooked="error")
+    shop.write(hooked=configure(query, materialized="incremental"))
+
+    assert shop.build(runner)
+
+    assert "personal_kept" in export_table(shop, "hooked", status=1)[0]
 
 
 def test_dates_in_another_order_count_as_a_copy(shop):
