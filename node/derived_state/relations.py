@@ -11,6 +11,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import cached_property
+from typing import Final
 
 import msgspec
 
@@ -41,6 +42,9 @@ from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.decision_inputs.column_classes import PERSONAL, PLAIN
 from comity.protocol.serialization.identifiers import PRODUCTION
 from comity.protocol.serialization.name_escaping import AssetName
+
+_UNCERTAIN_DEFINITION: Final = "uncertain"
+"""Replaces the digest of a stored query that a build in audit mode may have changed. It matches no model's SQL."""
 
 
 def find_version_relation(core: CoalitionCore, version: Version) -> Relation | None:
@@ -122,9 +126,16 @@ class RelationIndex:
         return "internal" if any(map(is_explicit_export_decision, entries)) else "undecided"
 
     def add_project_history(self, response: RelationsResponse) -> RelationsResponse:
-        """Add what dbt needs in order to check the exports in `response.roles`, and to recognize a renamed one."""
+        """Add what dbt needs in order to check the exports in `response.roles`, and to recognize a renamed one.
+
+        Also add the stored queries of assets in audit mode, without their protections, for predicting refusals.
+        """
+        audit_mode = self._core.read_audit_mode()
         for asset, builds in self._builds.items():
             for build in builds.values():
+                if build.definition and audit_mode.covers(asset):
+                    audited = RelationBuild(build.relation, build.model, definition=_UNCERTAIN_DEFINITION)
+                    response.writes.append(RelationWrite(AssetName.from_id(asset).path, audited))
                 if build.untraced_keys is not None:
                     earlier = response.untraced_keys.get(build.model, "")
                     response.untraced_keys[build.model] = earlier + build.untraced_keys
@@ -204,11 +215,17 @@ class RelationIndex:
         writes: list[RelationWrite] = []
         for asset, builds in self._builds.items():
             writes.extend(
-                RelationWrite(AssetName.from_id(asset).path, build)
-                for build in builds.values()
+                RelationWrite(AssetName.from_id(asset).path, self._forget_outdated_definition(row, build))
+                for row, build in builds.items()
                 if (build.protections or build.definition) and not audit_mode.covers(asset)
             )
         return writes
+
+    def _forget_outdated_definition(self, row: RelationRow, build: RelationBuild) -> RelationBuild:
+        version = self._find_version(row.version) if build.definition else None
+        if version and has_record_gap(*version.records[0], "audit_mode"):
+            return replace(build, definition=_UNCERTAIN_DEFINITION)
+        return build
 
     def _get_generation(self, row: RelationRow) -> int:
         version = self._find_version(row.version)

@@ -97,7 +97,7 @@ class StoredQuery:
     def compare_unrecorded_query(self) -> None:
         """Compare the model's final SQL with a kept query that the node doesn't know, or else warn about that query."""
         model = self._model
-        if self._recorded == self.digest or not model.will_keep_stored_query():
+        if not model.will_keep_stored_query() or self._recorded == digest_definition(model, self.digest):
             return
         is_same = _has_same_postgresql_definition(model) if model.dialect == "postgres" else None
         if is_same is None and not self._recorded:
@@ -115,6 +115,15 @@ class StoredQuery:
             " refresh it with its old query."
         )
         return build_unwritable_error(NOT_ENFORCEABLE, problem, _REBUILD)
+
+
+def digest_definition(model: DbtModel, query_digest: str) -> str:
+    """Extend the digest of a model's SQL with the definition that PostgreSQL stores, which plain dbt can replace."""
+    if not query_digest or model.dialect != "postgres":
+        return query_digest
+    name = model.engine.quote_literal(model.name)
+    stored = model.engine.run(f"select pg_get_viewdef(to_regclass({name}))")[0][0]
+    return hashlib.sha256(f"{query_digest} {stored}".encode()).hexdigest()
 
 
 def _has_same_postgresql_definition(model: DbtModel) -> bool | None:

@@ -23,7 +23,7 @@ from comity.steps.dbt import error_hints
 from comity.steps.dbt.backups import list_backups, require_private_backups
 from comity.steps.dbt.built_relation import open_relation
 from comity.steps.dbt.error_hints import BuiltColumns
-from comity.steps.dbt.existing_relation import StoredQuery, require_permitted_existing_rows
+from comity.steps.dbt.existing_relation import StoredQuery, digest_definition, require_permitted_existing_rows
 from comity.steps.dbt.exports import describe_model_columns, require_no_pii_in_query
 from comity.steps.dbt.follow_ups import FollowUpRequest, FollowUpResponse, SourcesByModel
 from comity.steps.dbt.input_versions import InputVersions
@@ -90,7 +90,7 @@ class _ModelState:
 
     Attributes:
         backup: The table to which Comity moved existing rows that exceeded the permit.
-        definition: As in `RelationBuild`.
+        definition: The `digest` of the model's `StoredQuery`.
         revision: As in `ModelResult`.
         has_started: Whether a batch has passed its checks, after which the model's restrictions can't change.
         outdated: The warning about classes that the model has only from outdated lineage.
@@ -503,7 +503,8 @@ class PermitEnforcer:
             state.outdated = describe_outdated_classes(permitted.asset, outdated, keeps_rows=keeps_rows)
             state.warnings.append(state.outdated)
         has_older_rows = self._keeps_older_rows.get(model.id, False)
-        result = describe_content(model, content, permitted, state.withheld.columns, state.definition)
+        definition = digest_definition(model, state.definition)
+        result = describe_content(model, content, permitted, state.withheld.columns, definition)
         self._append_result(
             replace(
                 self._untraced.mark_result(model, result, keeps_rows=has_older_rows),
