@@ -1,14 +1,15 @@
 """Predicts, in audit mode, which dbt models would be refused because of their settings or columns.
 
 The step asks the node for the permits that it would get. After dbt has built a model, the dbt process runs the checks
-of an enforced build on it, and the step reports the refusal to the node. Nothing here raises an error or writes to the
-warehouse.
+of an enforced build on it, and the step reports the refusal to the node. Nothing here raises an error or changes a
+table.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import suppress
+from copy import copy
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -31,6 +32,7 @@ from comity.protocol.decision_inputs.column_classes import filter_listed_columns
 from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.dbt.backups import require_private_backups
 from comity.steps.dbt.constraints import require_constraints_met
+from comity.steps.dbt.existing_relation import StoredQuery
 from comity.steps.dbt.follow_ups import declare_columns
 from comity.steps.dbt.input_versions import InputVersions
 from comity.steps.dbt.kept_tables import require_current_rows
@@ -45,6 +47,7 @@ from comity.steps.dbt.restricting import (
     plan_model_restriction,
     require_allowed_digest_setting,
     require_supported_permit,
+    restrict_model_query,
 )
 from comity.steps.dbt.scans import require_pii_scan
 from comity.steps.dbt.self_test import HASH, UPLOAD, SelfTest
@@ -207,7 +210,31 @@ class RefusalPredictor:
             except Exception:  # noqa: BLE001, S112  # no error may fail a build in audit mode
                 continue
             break
+        try:
+            self._check_stored_query(model, permitted)
+        except UnwritableError as exc:
+            return exc.cause
+        except Exception:  # noqa: BLE001, S110  # no error may fail a build in audit mode
+            pass
         return None
+
+    def _check_stored_query(self, model: DbtModel, permitted: PermittedOutput) -> None:
+        """Raise `UnwritableError` if an enforced build would refresh a relation that has another query."""
+        if not model.will_keep_stored_query():
+            return
+        # Restricting a model rewrites its SQL, which must not reach dbt's artifacts.
+        planned = _BuiltModel(model.adapter, copy(model.node), {**model.context, "model": {}})
+        write = RelationRules(self._plan.relations).find_write(model.relation)
+        stored_query = StoredQuery(planned, permitted, write)
+        stored_query.require_recorded_query()
+        # Obligations need keys and lists, which only a step with a permit gets.
+        if model.dialect != "postgres" or permitted.obligations:
+            return
+        model.adapter.connections.rollback_if_open()
+        with planned.engine.open_transaction(writes=True):
+            if has_restrictions(permitted):
+                restrict_model_query(planned, permitted, self._self_test)
+            stored_query.compare_unrecorded_query()
 
     def find_copies(self, model: DbtModel) -> list[ColumnAnnotationSpec]:
         """Return the annotations that an enforced build would add for an internal model's copies of personal values."""
