@@ -10,36 +10,73 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from comity.libraries.sql_tracing.dbt_support import STANDARD_MATERIALIZATIONS, STORED_QUERY_MATERIALIZATIONS
+from comity.steps.dbt.hook_sql import HookTarget, find_hook_targets
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.patching import patch_method
 from comity.steps.tables.formats import build_unwritable_error
 
-_COMMENT: Final = re.compile(r"--[^\n]*|/\*.*?\*/", re.DOTALL)
-_WRITE: Final = re.compile(
-    r"\b(insert|update|delete|merge|copy|into|call|execute|refresh|truncate|rename|swap|exchange"
-    r"|create\s+(\w+\s+){0,4}?(table|view)(?!\s+if\s+not\s+exists))\b",
-    re.IGNORECASE,
+_COMMENT: Final = re.compile(r"""('[^']*'|"[^"]*")|--[^\n]*|/\*.*?\*/""", re.DOTALL)
+"""Matches a comment, or captures quoted text, which may only look like one."""
+_STATEMENT: Final = re.compile(r"""(?:'[^']*'|"[^"]*"|[^;])+""")
+_CALL: Final = re.compile(r"\s*call\s")
+_SNOWFLAKE_NAME: Final = re.compile(r"\bidentifier\s*\(\s*'([^']*)'\s*\)")
+_KEEPS_ROWS: Final = re.compile(
+    r"\bcreate\s+(\w+\s+){1,5}if\s+not\s+exists\b|^\s*alter\s.*\b(column|constraint)\b", re.DOTALL
 )
-"""Matches any statement that may store rows. This is only a search, because sqlglot can't parse all such DDL."""
+_REPLACES_ROWS: Final = re.compile(
+    r"^\s*(?:(?:drop|refresh)\s+(?:table|materialized\s+view)(?:\s+if\s+exists|\s+concurrently)?"
+    r"|alter\s+table(?=.*\s(?:(?:attach|replace)\s+partition|append\s+from)\s))\s",
+    re.DOTALL,
+)
+"""Matches the start of a statement that replaces a table's rows, but for which `find_hook_targets` finds no target."""
+_RELATION_METHODS: Final = ("rename_relation", "drop_relation", "copy_table", "swap_table")
+"""The adapters' methods that replace a table, with statements that don't pass through the model's wrapper."""
 
 
 def watch_writes(model: DbtModel) -> None:
-    """Make `model.has_written` show whether the materialization that is about to run may store any rows."""
+    """Make `model.has_written` show whether the materialization that is about to run may change the model's table."""
     if not _may_leave_old_rows(model):
         return
     model.has_written = False
     macros: list[str] = model.context["context_macro_stack"].call_stack
 
-    def check_statement(original: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
-        if not (model.has_written or any(macro.endswith(".run_hooks") for macro in macros)):
-            statement = str(arguments.get("sql")).replace(model.sql.strip(), "")
-            model.has_written = bool(_WRITE.search(_COMMENT.sub(" ", statement)))
+    def check_call(original: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
+        if model.has_written or any(macro.endswith(".run_hooks") for macro in macros):
+            return original()
+        if "sql" in arguments:
+            sql = str(arguments["sql"]).replace(model.sql.strip(), "select 1\n")
+            model.has_written = may_write_table(sql, model.dialect, model.node)
+        else:
+            model.has_written = any(_is_own_relation(each, model.node) for each in arguments.values())
         return original()
 
     # Each model has its own wrapper around the adapter.
-    for method in ("execute", "add_query"):
+    for method in ("execute", "add_query", *_RELATION_METHODS):
         if hasattr(model.context["adapter"], method):
-            patch_method(model.context["adapter"], method, check_statement)
+            patch_method(model.context["adapter"], method, check_call)
+
+
+def may_write_table(sql: str, adapter_type: str, node: Any) -> bool:
+    """Check whether any statement in `sql` can change the rows of a dbt node's existing table."""
+    name = re.compile(rf"(?<!\w){re.escape(node.identifier.lower())}(?!\w)")
+    for statement in _STATEMENT.findall(_COMMENT.sub(lambda match: match[1] or " ", sql.lower())):
+        # A stored procedure can write any table.
+        if _CALL.match(statement):
+            return True
+        if not name.search(statement) or _KEEPS_ROWS.search(statement):
+            continue
+        plain = _SNOWFLAKE_NAME.sub(r"\1", statement)
+        targets = find_hook_targets(_REPLACES_ROWS.sub("truncate ", plain), adapter_type)
+        # A statement that can't be parsed may write the table, because it mentions it.
+        if any(target.may_be(node) or not target.is_certain for target in targets):
+            return True
+    return False
+
+
+def _is_own_relation(value: Any, node: Any) -> bool:
+    identifier = getattr(value, "identifier", None) or ""
+    schema = getattr(value, "schema", None) or ""
+    return HookTarget(schema.lower(), identifier.lower(), "adds").may_be(node)
 
 
 def _may_leave_old_rows(model: DbtModel) -> bool:

@@ -2,13 +2,14 @@
 
 import json
 import re
-from contextlib import closing
+from contextlib import closing, contextmanager
 
 import psycopg2
 import pytest
 from dagster_dbt.core import resource
 
 from comity.node.client.column_schemas import ColumnClassesRequest
+from comity.node.client.relation_schemas import RelationsRequest
 from dbt_shop import select
 from postgresql_server import run_postgresql
 from study_coalitions import build_policy_toml
@@ -33,7 +34,14 @@ MACROS = """
 {% endmaterialization %}
 {% materialization once, default %}
   {% call statement('main') %} create table if not exists {{ this }} as {{ sql }} {% endcall %}
+  {% do run_query("create table if not exists builds (name text); insert into builds values ('frozen')") %}
   {{ run_hooks(post_hooks) }}
+  {% do adapter.commit() %} {{ return({'relations': [this.incorporate(type='table')]}) }}
+{% endmaterialization %}
+{% materialization swapped, default %}
+  {% set table = this.incorporate(type='table') %} {% set next = make_intermediate_relation(table) %}
+  {% call statement('main') %} create table {{ next }} as {{ sql }} {% endcall %}
+  {% do adapter.drop_relation(table) %} {% do adapter.rename_relation(next, table) %}
   {% do adapter.commit() %} {{ return({'relations': [this.incorporate(type='table')]}) }}
 {% endmaterialization %}
 """
@@ -69,6 +77,20 @@ def prepare(shop, **models):
 def list_personal(shop, asset, *columns):
     classes = shop.node.bridge.find_column_classes(ColumnClassesRequest(asset, list(columns))).classes
     return [name for name in columns if "personal" in classes.get(name, ())]
+
+
+@contextmanager
+def use_postgresql(shop):
+    """Point the project at a new PostgreSQL server, and yield a cursor."""
+    with run_postgresql("UTC") as url:
+        login = {"host": url.partition("host=")[2], "dbname": "postgres", "user": "comity"}
+        target = login | {"type": "postgres", "password": "-", "port": 5432, "schema": "public"}
+        (shop.folder / "profiles.yml").write_text(
+            json.dumps({"shop": {"target": "t", "outputs": {"t": target}}})
+        )
+        with closing(psycopg2.connect(**login)) as connection, connection.cursor() as cursor:
+            connection.autocommit = True
+            yield cursor
 
 
 def predict(shop, runner):
@@ -112,10 +134,13 @@ def test_table_that_its_materialization_kept_gets_no_new_record(shop, runner, mo
     monkeypatch.setattr(resource, "check_output", lambda _: b"installed: 1.11.0", raising=False)
     hook = "create or replace table log as select 1 as id"
     prepare(shop, frozen=select("customers", materialized="once", post_hook=hook))
+    shop.write(swapped=select("customers", materialized="swapped"))
     assert shop.build(runner)
     record = shop.node.get_latest_version("frozen")["actuation"]
+    replaced = shop.node.get_latest_version("swapped")["actuation"]
 
     assert not shop.build(runner)
+    assert shop.node.get_latest_version("swapped")["actuation"] != replaced
     assert shop.node.get_latest_version("frozen")["actuation"] == record
 
     option = re.search(r"`(--exclude \w+)`", shop.read_messages())[1]
@@ -131,17 +156,40 @@ def test_materialized_view_is_refreshed_when_only_its_indexes_change(shop):
         plans="""{{ config(materialized='materialized_view', indexes=[{'columns': [var('index', 'id')]}]) }}
             select * from {{ ref('current') }}""",
     )
-    with run_postgresql("UTC") as url:
-        login = {"host": url.partition("host=")[2], "dbname": "postgres", "user": "comity"}
-        target = login | {"type": "postgres", "password": "-", "port": 5432, "schema": "public"}
-        (shop.folder / "profiles.yml").write_text(
-            json.dumps({"shop": {"target": "t", "outputs": {"t": target}}})
-        )
-        with closing(psycopg2.connect(**login)) as connection, connection.cursor() as cursor:
-            connection.autocommit = True
-            cursor.execute("create sequence numbers")
-            shop.dbt("build").expect(0)
-            shop.dbt("run", "--select", "current+", "--vars", "{plan: new, index: plan}").expect(0)
-            cursor.execute("select min(plan), max(plan), nextval('numbers') from plans")
-            assert cursor.fetchall() == [("new", "new", 1)]
+    with use_postgresql(shop) as cursor:
+        cursor.execute("create sequence numbers")
+        shop.dbt("build").expect(0)
+        shop.dbt("run", "--select", "current+", "--vars", "{plan: new, index: plan}").expect(0)
+        cursor.execute("select min(plan), max(plan), nextval('numbers') from plans")
+        assert cursor.fetchall() == [("new", "new", 1)]
     assert list_personal(shop, "hooked", "id", "contact") == ["contact"]
+
+
+def test_materialized_view_with_another_definition_is_refused_as_predicted(shop):
+    stored = "{{ config(materialized='materialized_view') }}"
+    changing = f"{stored} select {{{{ var('id', 1) }}}} as id, 2 as other"
+    prepare(shop, total=changing, feed=changing, steady=f"{stored} select 1 as id")
+    changed = ("--vars", "{id: 2}")
+
+    def predict_models(*options):
+        shop.dbt("run", *options).expect(0)
+        rows = shop.node.comity("audit-mode", "report")["observations"]
+        refused = [row for row in rows if row["outcome"] == "refuse" and row["in_newest"]]
+        return {row["asset"].partition("/")[2] for row in refused}
+
+    with use_postgresql(shop) as cursor:
+        shop.dbt("run").expect(0)
+        cursor.execute("drop materialized view total; create materialized view total as select 2 as id")
+        shop.dbt("run").expect(1, total="error", feed="success", steady="success")
+        shop.dbt("run", "--full-refresh").expect(0)
+
+        shop.node.comity("audit-mode", "start", "*/**", "feed")
+        assert predict_models() == set()
+        assert predict_models(*changed) == {"total", "feed"}
+        shop.dbt("run", "--full-refresh", *changed).expect(0)
+        shop.node.comity("audit-mode", "end", "*/**", "feed")
+
+        # On other warehouses, only the node can tell that the definition may have changed.
+        writes = shop.node.bridge.find_relations(RelationsRequest(["total"])).writes
+        assert {write.build.definition for write in writes} == {"uncertain"}
+        shop.dbt("run").expect(1, total="error", feed="error", steady="success")
