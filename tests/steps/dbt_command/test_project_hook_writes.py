@@ -93,3 +93,20 @@ def test_model_that_writes_a_file_is_pointed_to_comity_export(shop, tmp_path):
     for model in ("log", "dropbox"):
         assert "`comity export " in shop.dbt("build", "--select", model).expect(1).output
     assert not file.exists()
+
+
+def test_audit_mode_predicts_the_refusal_of_the_model_whose_hook_writes_to_an_export(shop):
+    shop.start(policy=build_policy(**{"*/mailer": 'outgoing\nkeep = ["ward"]'}))
+    hook = "{{ config(post_hook=\"update mailer set ward = 'b'\") }}"
+    shop.write(
+        mailer="{{ config(materialized='table') }} select 'a' as ward",
+        writer=f"{hook} select count(*) as n from {{{{ ref('mailer') }}}}",
+    )
+    build = ("build", "--select", "mailer+")
+    shop.node.comity("audit-mode", "start", "*/**")
+    shop.dbt(*build).expect(0)
+    rows = shop.node.reader().get_audit_mode_report()["observations"]
+    assert {row["asset"].partition("/")[2] for row in rows if row["outcome"] == "refuse"} == {"writer"}
+
+    shop.node.comity("audit-mode", "end", "*/**")
+    shop.dbt(*build).expect(1, mailer="success", writer="error")
