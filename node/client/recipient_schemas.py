@@ -13,9 +13,11 @@ from typing import Final, Literal, TypeAlias
 from comity.protocol.errors import ConfigError
 
 RECIPIENTS_FILE: Final = "recipients.toml"
+FILE_BYTES_MAX: Final = 4 * 1_048_576
+"""The maximum size of the file, which fits a thousand recipients with several files each."""
 RECIPIENTS_MAX: Final = 1_000
 """The maximum number of recipients in the file. A node compares the location of each with that of every other."""
-_DATE_FIELD: Final = re.compile(r"\{date(?::((?:%[YymdjbBGV]|[\w./-])+))?\}")
+_DATE_FIELD: Final = re.compile(r"\{date(?::(?=[^}]*%)((?:%[YymdjbBGV]|[\w./-])+))?\}")
 
 AttemptStatus: TypeAlias = Literal["delivered", "failed", "unconfirmed"]
 """`unconfirmed` means that the destination may have the file, so it counts as a possible disclosure."""

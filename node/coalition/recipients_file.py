@@ -10,7 +10,14 @@ from datetime import date
 from pathlib import Path
 from typing import Annotated, Any, Final
 
-from comity.node.client.recipient_schemas import CsvOptions, Feed, FeedList, RecipientEntry, format_file_name
+from comity.node.client.recipient_schemas import (
+    FILE_BYTES_MAX,
+    CsvOptions,
+    Feed,
+    FeedList,
+    RecipientEntry,
+    format_file_name,
+)
 from comity.node.derived_state.list_settings import VALUE_PATTERNS, parse_setting_value
 from comity.node.derived_state.locations import is_within, resolve_dots
 from comity.node.messages.escaping import is_visible
@@ -19,8 +26,6 @@ from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import has_member_prefix
 from comity.protocol.serialization.toml_document import Field, KeyPath, TomlDocument, TomlFormat
 
-FILE_BYTES_MAX: Final = 4 * 1_048_576
-"""The maximum size of the file, which fits a thousand recipients with several files each."""
 KEY_FILE_BYTES_MAX: Final = 262_144
 """The maximum size of a public key's file. A key with a few subkeys and signatures has a tenth of that."""
 _TEXT_CHARS_MAX: Final = 1_024

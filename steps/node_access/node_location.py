@@ -86,7 +86,7 @@ def resolve_project_node(home: Path | str | None, code_dir: Path, *, notebook: b
 def read_project_policies(code_dir: Path) -> list[ProjectPolicyFiles]:
     """Read the current policy files of the project that contains `code_dir`."""
     try:
-        project = _find_policy_project(code_dir)
+        project = find_policy_project(code_dir)
         paths = sorted(project.glob(f"{RULES_FOLDER}/{POLICY_FILE}"))
         paths += sorted(project.glob(f"{RULES_FOLDER}/*/{POLICY_FILE}"))
     except OSError:
@@ -94,7 +94,7 @@ def read_project_policies(code_dir: Path) -> list[ProjectPolicyFiles]:
     return [_read_policy_files(project, path.relative_to(project)) for path in paths]
 
 
-def _find_policy_project(code_dir: Path) -> Path:
+def find_policy_project(code_dir: Path) -> Path:
     """Return the directory whose `comity` folder has the policy for the code in `code_dir`."""
     node = find_local_node_for_code(code_dir)
     project = node.project

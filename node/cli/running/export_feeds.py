@@ -11,6 +11,7 @@ import typer
 
 from comity.node.cli.running import export_output
 from comity.node.cli.running.export_lists import convert_advice_to_entry
+from comity.node.cli.running.export_unpublished import require_feed_in_file
 from comity.node.cli.terminal.errors import DEFERRED, NEGATIVE, describe_error
 from comity.node.cli.terminal.options import CommonOptions
 from comity.node.cli.terminal.output import print_json, print_to_stderr, show_lines
@@ -23,8 +24,10 @@ from comity.steps.export import feeds
 from comity.steps.export.attempts import ExportAttempt, is_waiting_for_decision
 from comity.steps.export.command import Export, ExportOptions, connect_to_node
 from comity.steps.export.dry_run import DryRun
+from comity.steps.export.project import find_export_project
 from comity.steps.export.report import ExportReport
 from comity.steps.lifecycle.errors import StepError, StepRefused
+from comity.steps.node_access.node_location import find_configured_node
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +51,8 @@ class FeedJob:
         self._client = connect_to_node(common)
         published = fetch_job_recipients(self._client)
         self._recipients = feeds.select_recipients(published.recipients, selection.keys)
+        self._project = find_export_project(find_configured_node(common.home))
+        self._today = published.today
         self._day = _parse_day(selection.day or published.today)
         self._imported_lists: dict[str, str] = {}
         self._results: list[dict[str, object]] = []
@@ -67,7 +72,7 @@ class FeedJob:
         if self._at.as_json:
             print_json({"date": self._day.isoformat(), "feeds": self._results})
         if counts["failed"]:
-            print_to_stderr(f"{counts['failed']} of {len(self._results)} feeds failed.")
+            print_to_stderr(f"{counts['failed']} of {counts.total() - counts['skipped']} feeds failed.")
             raise typer.Exit(NEGATIVE)
         if counts["waiting"]:
             raise typer.Exit(DEFERRED)
@@ -118,6 +123,7 @@ class FeedJob:
                 attempt.report_failures(),
             ):
                 feeds.require_not_stopped(recipient)
+                require_feed_in_file(self._project, entry, feed, self._today)
                 options = feeds.build_feed_options(self._common, entry, feed, self._day)
                 job = (DryRun if is_dry_run else Export)(
                     options, attempt, progress.update, self._imported_lists

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 
 _CSV_SETTING: Final = re.compile(r"`(separator|encoding|header|decimal|units)(?: = ([^`]+))?`")
 """Matches the advice in a CSV error, which names the settings as an intent file does."""
+_IMPORT_ADVICE: Final = re.compile(r"Import it again, by running `comity export` with `--list [^`]*`\.")
 _ENTRY_SETTINGS: Final[tuple[tuple[str, Callable[[re.Match[str]], str]], ...]] = (
     (_CSV_SETTING.pattern, lambda match: f"`csv = {{ {match[1]} = {match[2] or '...'} }}`"),
     (r"`?--(allow-[a-z-]+|unrecorded)`?", lambda match: f"`{match[1].replace('-', '_')} = true`"),
@@ -127,6 +128,8 @@ def convert_csv_advice(message: str, failed: ListImport | None, lists: Sequence[
 
 def convert_advice_to_entry(message: str, recipient: str, failed: ListImport | None) -> str:
     """Replace the options in an error with the settings of a recipient's entry, or of its list that `failed`."""
+    # A feed imports its lists in every run.
+    message = _IMPORT_ADVICE.sub("Then run the export again.", message)
     converted = message
     for pattern, format_setting in _ENTRY_SETTINGS:
         converted = re.sub(pattern, format_setting, converted)

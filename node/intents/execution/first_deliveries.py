@@ -1,4 +1,4 @@
-"""Stops the first delivery of an export that lacks the list filter of another export with the same source.
+"""Stops the first delivery of an export that lacks the list filter of another export of the same people.
 
 A list can legitimately apply to only one recipient, so an operator can exempt the new export. An export that has been
 delivered before is never stopped.
@@ -44,7 +44,7 @@ _DATE_DIGITS: Final = re.compile(r"[0-9]{2,}")
 
 
 def require_filters_of_source(core: CoalitionCore, home: NodeDirectory, version: Version) -> None:
-    """Refuse a new export with IDs or personal data, if it lacks the list that filters another export of its source."""
+    """Refuse a new export with IDs or personal data, if it lacks the list that filters another export's people."""
     tracer = ListTracer(core)
     asset = version.body.asset
     if not tracer.lists_in_use or any(each.status == "delivered" for each in list_attempts(core, asset)):
@@ -58,7 +58,9 @@ def require_filters_of_source(core: CoalitionCore, home: NodeDirectory, version:
     applied_lists = {each.asset for each in applied}
     has_consent_list = any(each.code == ONLY_LISTED for each in applied)
     histories = read_list_histories(home)
-    for other in _iter_exports_of_source(core, version, delivered, tracer.lists_in_use):
+    sources = _list_sources(core, version) - tracer.lists_in_use
+    for other in _iter_other_exports(core, asset, delivered):
+        has_same_source = not sources.isdisjoint(_list_sources(*other))
         for lacking in sorted(tracer.trace(*other)):
             is_required = lacking.asset in get_filter_list_ids(
                 core, find_current_list_obligations(core, lacking.table)
@@ -70,7 +72,10 @@ def require_filters_of_source(core: CoalitionCore, home: NodeDirectory, version:
                 continue
             is_exempt = asset in histories.get(lacking.asset, ListHistory()).exempt_exports
             columns = filter_listed_columns(_list_unmasked_columns(core, version), lacking.columns)
-            if not columns and keeps_personal_data(core, asset):
+            if not has_same_source:
+                # A view or a copy has the same people under the same name, but `id` could be anything's.
+                columns = [name for name in columns if name.casefold() != "id"]
+            elif not columns and keeps_personal_data(core, asset):
                 columns = list(lacking.columns)
             if columns and not is_exempt:
                 raise _build_missing_filter_error(core, asset, other[1].body.asset, lacking, min(columns))
@@ -105,19 +110,14 @@ def _list_delivered_assets(core: CoalitionCore) -> set[str]:
     return assets
 
 
-def _iter_exports_of_source(
-    core: CoalitionCore, version: Version, delivered: set[str], lists: set[str]
-) -> Iterator[CoalitionVersion]:
-    """Yield the latest version of each other export that may be filtered, and was read from a version's source."""
-    sources = _list_sources(core, version) - lists
+def _iter_other_exports(core: CoalitionCore, asset: str, delivered: set[str]) -> Iterator[CoalitionVersion]:
+    """Yield the latest version of each other export that may be filtered."""
     candidates = set(delivered)
     for coalition in core.coalitions.list_active_cores():
         candidates.update(list_filtered_assets(coalition))
-    for asset in sorted(candidates - {version.body.asset}):
-        if is_export(core, asset):
-            for other in list_latest_versions(core, asset, "", PRODUCTION):
-                if sources & _list_sources(*other):
-                    yield other
+    for other in sorted(candidates - {asset}):
+        if is_export(core, other):
+            yield from list_latest_versions(core, other, "", PRODUCTION)
 
 
 def _list_sources(core: CoalitionCore, version: Version) -> set[str]:
@@ -148,7 +148,7 @@ def _build_missing_filter_error(
     name = format_local_asset_name(core, asset)
     list_name = format_local_asset_name(core, lacking.asset)
     message = (
-        f"{format_local_asset_name(core, other)} has the same source and is filtered with the list {list_name}, but"
+        f"{format_local_asset_name(core, other)} is filtered by {column} with the list {list_name}, but"
         f" the new export {name} isn't, so it would send the people whom that list excludes."
     )
     hint = (

@@ -98,7 +98,7 @@ def _require_separate(recipients: Sequence[RecipientEntry]) -> None:
 def _require_same_parties(core: CoalitionCore, recipients: Sequence[RecipientEntry]) -> None:
     """Refuse to pass a recipient's key or directory to another party, once a file may have been sent there."""
     sent = [attempt for attempt in list_attempts(core) if attempt.recipient and attempt.status != "failed"]
-    latest = {(attempt.recipient, get_directory(attempt.destination)): attempt for attempt in sent}
+    directories = {(attempt.recipient, get_directory(attempt.destination)) for attempt in sent}
     last_by_key = {attempt.recipient: attempt for attempt in sent}
     for recipient in recipients:
         # A company can move or be renamed, but another name at another place is another party.
@@ -110,13 +110,12 @@ def _require_same_parties(core: CoalitionCore, recipients: Sequence[RecipientEnt
             )
             hint = "Give a new party its own key and purpose. Otherwise, change the name after the next delivery."
             raise RequestRefusedError("form_invalid", message, 422, hint)
-        for (key, directory), attempt in latest.items():
-            is_other = key != recipient.key and attempt.recipient_name != recipient.name
-            if is_other and is_within(directory, recipient.to):
+        for key, directory in sorted(directories):
+            if key != recipient.key and is_within(directory, recipient.to):
                 message = (
                     f"The location of {recipient.key} includes {directory}, where {key} received its files."
                 )
-                hint = f"Check that `to` isn't swapped, and give {recipient.key} a directory of its own."
+                hint = f"Give {recipient.key} a directory of its own. If it is the same party, keep the key {key}."
                 raise RequestRefusedError("form_invalid", message, 422, hint)
 
 

@@ -62,6 +62,7 @@ def test_entry_is_normalized(tmp_path, text):
         ('table = "feeds.rx"', "", 10),
         (', id = "member_id"', "", 12),
         ("{date:%Y%m%d}", "{day}", 13),
+        ("%Y%m%d", "YYYYMMDD", 13),
         ("ELIG_", "../ELIG_", 13),
         (".csv", ".txt", 13),
     ],

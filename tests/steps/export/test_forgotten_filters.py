@@ -98,6 +98,21 @@ def test_new_export_of_addresses_from_a_later_file_is_stopped_until_it_has_the_f
     assert read_sent_rows("second.csv")["email"] == ["a@example.org", "c@example.org"]
 
 
+def test_new_export_of_another_source_is_stopped_if_it_has_the_filtered_column(shop):
+    shop.start('outgoing\nkeep = ["customer_id"]\nwithout_listed = { customer_id = "optouts" }')
+    write_list(shop, "8")
+    for name in ("customers.csv", "sorted.csv"):
+        Path(name).write_text("customer_id\n8\n9\n")
+    shop.export()
+    publish(
+        shop,
+        'outgoing\nkeep = ["customer_id"]\nwithout_listed = { customer_id = "optouts" }',
+        'keep = ["customer_id"]',
+    )
+    shop.export(**SECOND, source="sorted.csv", status=1)
+    assert not Path("second.csv").exists()
+
+
 def test_new_export_is_sent_if_it_has_no_ids_or_another_source(shop):
     send_filtered_export(shop)
     publish(shop, second='keep = ["id", "region"]\nmask = ["id"]')

@@ -180,7 +180,7 @@ def test_key_or_directory_that_got_files_never_passes_to_another_party(shop):
     swapped = build_entry("rxco", "rx", to="out/fitco") + build_entry(
         "fitco", "fit", "coaching", to="out/rxco"
     )
-    for text in (renamed.replace("out/rxco", "out/other") + FIT, swapped):
+    for text in (renamed.replace("out/rxco", "out/other") + FIT, swapped, RX.replace("[rxco", "[rx")):
         publish(shop, text, "--accept-loss", status=2)
 
     # Two steps don't help, unless a file arrives in between.
@@ -188,6 +188,18 @@ def test_key_or_directory_that_got_files_never_passes_to_another_party(shop):
     publish(shop, renamed.replace("out/rxco", "out/other") + FIT, "--accept-loss", status=2)
     assert not send(shop, "rx", "out/rxco/b.csv")
     publish(shop, renamed.replace("out/rxco", "out/other") + FIT, "--accept-loss")
+
+
+def test_unpublished_end_or_removal_stops_the_feed(shop):
+    start_project(shop, {"rx": PLAIN, "fit": PLAIN}, RX + FIT)
+    for text in (FIT, build_entry("rxco", "rx", more="until = 2020-01-01") + FIT, "rxco = 1\n" + FIT):
+        Path("comity/recipients.toml").write_text(text)
+        feeds = shop.node.comity("export", "--all", status=1)["feeds"]
+        assert {feed["recipient"]: feed["status"] for feed in feeds} == {
+            "rxco": "failed",
+            "fitco": "delivered",
+        }
+    assert not list(Path("out/rxco").iterdir())
 
 
 def test_pseudonyms_that_a_restore_has_forgotten_go_to_nobody_else(shop):
