@@ -6,8 +6,8 @@ Such a table still reflects the inputs of an earlier build, so a record of this 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping
-from typing import Any, Final
+from collections.abc import Callable, Collection, Iterator, Mapping
+from typing import Any, Final, Literal, TypeAlias
 
 from comity.libraries.sql_tracing.dbt_support import STANDARD_MATERIALIZATIONS, STORED_QUERY_MATERIALIZATIONS
 from comity.steps.dbt.hook_sql import HookTarget, find_hook_targets
@@ -23,8 +23,9 @@ _SNOWFLAKE_NAME: Final = re.compile(r"\bidentifier\s*\(\s*'([^']*)'\s*\)")
 _KEEPS_ROWS: Final = re.compile(
     r"\bcreate\s+(\w+\s+){1,5}if\s+not\s+exists\b|^\s*alter\s.*\b(column|constraint)\b", re.DOTALL
 )
+_CREATED_IF_MISSING: Final = re.compile(r"\bcreate\s+(?:\w+\s+)*?(?:table|view)\s+if\s+not\s+exists\s+(\S+)")
 _REPLACES_ROWS: Final = re.compile(
-    r"^\s*(?:(?:drop|refresh)\s+(?:table|materialized\s+view)(?:\s+if\s+exists|\s+concurrently)?"
+    r"^\s*(?:(?:drop|refresh)\s+(?:table|(?:materialized\s+)?view)(?:\s+if\s+exists|\s+concurrently)?"
     r"|alter\s+table(?=.*\s(?:(?:attach|replace)\s+partition|append\s+from)\s))\s",
     re.DOTALL,
 )
@@ -32,22 +33,28 @@ _REPLACES_ROWS: Final = re.compile(
 _RELATION_METHODS: Final = ("rename_relation", "drop_relation", "copy_table", "swap_table")
 """The adapters' methods that replace a table, with statements that don't pass through the model's wrapper."""
 
+Effect: TypeAlias = Literal["writes", "keeps", "unknown"]
+"""A statement changes the model's table, creates it only if it is missing, or calls code that may do anything."""
+
 
 def watch_writes(model: DbtModel) -> None:
     """Make `model.has_written` show whether the materialization that is about to run may change the model's table."""
     if not _may_leave_old_rows(model):
         return
-    model.has_written = False
+    # A view stores no rows, so only an attempt to create it again shows that it may keep an older query.
+    effects: set[Effect] = {"unknown"} if getattr(model.get_relation(), "type", None) == "view" else set()
+    model.has_written = is_written(effects)
     macros: list[str] = model.context["context_macro_stack"].call_stack
 
     def check_call(original: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
-        if model.has_written or any(macro.endswith(".run_hooks") for macro in macros):
+        if "writes" in effects or any(macro.endswith(".run_hooks") for macro in macros):
             return original()
         if "sql" in arguments:
             sql = str(arguments["sql"]).replace(model.sql.strip(), "select 1\n")
-            model.has_written = may_write_table(sql, model.dialect, model.node)
-        else:
-            model.has_written = any(_is_own_relation(each, model.node) for each in arguments.values())
+            effects.update(iter_effects(sql, model.dialect, model.node))
+        elif any(_is_own_relation(each, model.node) for each in arguments.values()):
+            effects.add("writes")
+        model.has_written = is_written(effects)
         return original()
 
     # Each model has its own wrapper around the adapter.
@@ -56,21 +63,28 @@ def watch_writes(model: DbtModel) -> None:
             patch_method(model.context["adapter"], method, check_call)
 
 
-def may_write_table(sql: str, adapter_type: str, node: Any) -> bool:
-    """Check whether any statement in `sql` can change the rows of a dbt node's existing table."""
+def is_written(effects: Collection[Effect]) -> bool:
+    """Check whether a build with these effects replaced or changed its table, as far as its statements show."""
+    return "writes" in effects or ("unknown" in effects and "keeps" not in effects)
+
+
+def iter_effects(sql: str, adapter_type: str, node: Any) -> Iterator[Effect]:
+    """Yield what the statements in `sql` can do to a dbt node's existing table."""
     name = re.compile(rf"(?<!\w){re.escape(node.identifier.lower())}(?!\w)")
     for statement in _STATEMENT.findall(_COMMENT.sub(lambda match: match[1] or " ", sql.lower())):
         # A stored procedure can write any table.
         if _CALL.match(statement):
-            return True
+            yield "unknown"
+            continue
+        if (created := _CREATED_IF_MISSING.search(statement)) and name.search(created[1]):
+            yield "keeps"
         if not name.search(statement) or _KEEPS_ROWS.search(statement):
             continue
         plain = _SNOWFLAKE_NAME.sub(r"\1", statement)
         targets = find_hook_targets(_REPLACES_ROWS.sub("truncate ", plain), adapter_type)
         # A statement that can't be parsed may write the table, because it mentions it.
         if any(target.may_be(node) or not target.is_certain for target in targets):
-            return True
-    return False
+            yield "writes"
 
 
 def _is_own_relation(value: Any, node: Any) -> bool:
@@ -87,7 +101,7 @@ def _may_leave_old_rows(model: DbtModel) -> bool:
     if model.materialized in STORED_QUERY_MATERIALIZATIONS:
         return stored_as == "materialized_view" and model.dialect in ("postgres", "trino")
     is_built_in = not model.is_local and model.materialized in STANDARD_MATERIALIZATIONS
-    return stored_as in ("table", "materialized_view") and not is_built_in
+    return stored_as in ("table", "view", "materialized_view") and not is_built_in
 
 
 def require_current_rows(model: DbtModel, *, can_refresh: bool = True) -> None:

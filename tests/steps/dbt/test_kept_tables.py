@@ -4,9 +4,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from comity.steps.dbt.kept_tables import may_write_table
+from comity.steps.dbt.kept_tables import is_written, iter_effects
 
 ORDERS = SimpleNamespace(database="shop", schema="main", identifier="orders")
+
+
+def may_write_table(sql, adapter, node):
+    return is_written(set(iter_effects(sql, adapter, node)))
 
 
 @pytest.mark.parametrize(
@@ -21,6 +25,8 @@ ORDERS = SimpleNamespace(database="shop", schema="main", identifier="orders")
         ("postgres", "alter table orders attach partition next for values in (1)"),
         ("postgres", "do $$ begin perform 1; insert into orders select 1; end $$"),
         ("postgres", "call reload()"),
+        ("postgres", "create table if not exists log as select * from orders; call reload()"),
+        ("duckdb", "drop view if exists orders; create view if not exists orders as select 1"),
         ("snowflake", "alter table next swap with orders"),
         ("snowflake", "create or replace table orders clone next"),
         ("snowflake", "insert into identifier('main.orders') select 1"),
@@ -41,6 +47,7 @@ def test_finds_a_write_to_the_table(adapter, sql):
     "sql",
     [
         "create table if not exists orders as select 1; insert into ops.log values ('built')",
+        "create table if not exists main.orders as select 1; call log_build()",
         "insert into ops.log select 'orders; update orders', count(*) from orders",
         "create temp table next as select 1; create table if not exists orders as select * from next",
         "drop table if exists staging.orders; create table staging.orders as select * from orders",
