@@ -188,7 +188,8 @@ def test_name_with_digits_and_hyphens_is_found_in_a_greeting(shop):
 def test_copy_in_another_table_does_not_explain_a_name(shop):
     start(shop, "feed")
     shop.write(staged=f"select * from {PEOPLE}", feed=select("greeted"))
-    shop.write(unrelated=configure(f"select id, plan from {PEOPLE}", post_hook="{{ fill(this) }}"))
+    reordered = f"select id, plan from {PEOPLE} order by id desc"
+    shop.write(unrelated=configure(reordered, post_hook="{{ fill(this) }}"))
     write_python(shop, "greeted", "id, 'Dear ' || last_name as plan")
     shop.dbt("run", "-s", "staged", "unrelated").expect(0)
 
