@@ -40,7 +40,9 @@ from comity.protocol.serialization.identifiers import PRODUCTION
 from comity.protocol.serialization.name_escaping import unescape_column_name
 from comity.protocol.serialization.toml_values import format_table_setting
 
-_DATE_DIGITS: Final = re.compile(r"[0-9]{2,}")
+_TABLE: Final = ", table "
+"""Separates the database from the table in an export's source."""
+_DATE_DIGITS: Final = re.compile(r"[0-9]{4}[-_0-9]*")
 
 
 def require_filters_of_source(core: CoalitionCore, home: NodeDirectory, version: Version) -> None:
@@ -60,7 +62,10 @@ def require_filters_of_source(core: CoalitionCore, home: NodeDirectory, version:
     histories = read_list_histories(home)
     sources = _list_sources(core, version) - tracer.lists_in_use
     for other in _iter_other_exports(core, asset, delivered):
-        has_same_source = not sources.isdisjoint(_list_sources(*other))
+        other_sources = _list_sources(*other)
+        has_same_source = not sources.isdisjoint(other_sources)
+        if not has_same_source and _list_databases(sources).isdisjoint(_list_databases(other_sources)):
+            continue
         for lacking in sorted(tracer.trace(*other)):
             is_required = lacking.asset in get_filter_list_ids(
                 core, find_current_list_obligations(core, lacking.table)
@@ -68,12 +73,12 @@ def require_filters_of_source(core: CoalitionCore, home: NodeDirectory, version:
             if not is_required or lacking.asset in applied_lists:
                 continue
             # People consent to each recipient separately, so another consent list is expected.
-            if lacking.code == ONLY_LISTED and has_consent_list:
+            if lacking.code == ONLY_LISTED and (has_consent_list or not has_same_source):
                 continue
             is_exempt = asset in histories.get(lacking.asset, ListHistory()).exempt_exports
             columns = filter_listed_columns(_list_unmasked_columns(core, version), lacking.columns)
             if not has_same_source:
-                # A view or a copy has the same people under the same name, but `id` could be anything's.
+                # A view or another table has the same people under the same name, but `id` could be anything's.
                 columns = [name for name in columns if name.casefold() != "id"]
             elif not columns and keeps_personal_data(core, asset):
                 columns = list(lacking.columns)
@@ -128,6 +133,10 @@ def _list_sources(core: CoalitionCore, version: Version) -> set[str]:
         # A source's name often contains its date.
         sources.add(_DATE_DIGITS.sub("0", route.source))
     return sources
+
+
+def _list_databases(sources: set[str]) -> set[str]:
+    return {source.partition(_TABLE)[0] for source in sources if _TABLE in source}
 
 
 def _list_unmasked_columns(core: CoalitionCore, version: Version) -> list[str]:

@@ -358,7 +358,7 @@ def test_inspection_accepts_a_hook_and_covers_a_deleted_export(shop):
     hook = "{{ config(materialized='table', post_hook='insert into prod.people values (3, null, null)') }}"
     shop.write({"models/report.sql": hook + " select id from {{ ref('people') }}"})
     assert shop.run("people", "agency/feed", "report")
-    assert shop.project.inspect_statuses("people") == {"people": "matches"}
+    assert shop.project.inspect_statuses("people") == {"people": "columns_match"}
 
     (shop.folder / "models/feed.sql").unlink()
     del shop.files["models/feed.sql"]

@@ -5,6 +5,7 @@ import shlex
 from contextlib import chdir
 from pathlib import Path
 
+import duckdb
 import pandas as pd
 import pytest
 
@@ -98,18 +99,17 @@ def test_new_export_of_addresses_from_a_later_file_is_stopped_until_it_has_the_f
     assert read_sent_rows("second.csv")["email"] == ["a@example.org", "c@example.org"]
 
 
-def test_new_export_of_another_source_is_stopped_if_it_has_the_filtered_column(shop):
-    shop.start('outgoing\nkeep = ["customer_id"]\nwithout_listed = { customer_id = "optouts" }')
+def test_new_export_of_a_view_is_stopped_if_it_has_the_filtered_column(shop):
+    filtered = 'outgoing\nkeep = ["customer_id"]\nwithout_listed = { customer_id = "optouts" }'
+    shop.start(filtered)
     write_list(shop, "8")
-    for name in ("customers.csv", "sorted.csv"):
-        Path(name).write_text("customer_id\n8\n9\n")
-    shop.export()
-    publish(
-        shop,
-        'outgoing\nkeep = ["customer_id"]\nwithout_listed = { customer_id = "optouts" }',
-        'keep = ["customer_id"]',
-    )
-    shop.export(**SECOND, source="sorted.csv", status=1)
+    with duckdb.connect("shop.duckdb") as database:
+        database.execute("create table customers as from range(10) t(customer_id)")
+        database.execute("create view sorted as from customers order by 1 desc")
+    shop.export("--table", "customers", source="shop.duckdb")
+    publish(shop, filtered, 'keep = ["customer_id"]')
+    report = shop.export("--table", "sorted", **SECOND, source="shop.duckdb", status=1)
+    assert find_advice(report, "without_listed") in filtered
     assert not Path("second.csv").exists()
 
 

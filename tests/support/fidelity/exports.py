@@ -147,6 +147,8 @@ class Exporter:
         options = [*options, "--to", destination, "--purpose", "study", "--home", self.node.home]
         # The allowlists cover the columns of every source.
         options.append("--allow-missing-columns")
+        # Other exports of the same people are filtered, but this one needn't be.
+        self.node.comity("policy", "confirm-list", "people", "--exempt", f"{restriction}/t{number}")
         # The command expects to have a process of its own.
         handler = signal.getsignal(signal.SIGTERM)
         try:
