@@ -9,6 +9,7 @@ Spec: docs/spec/execution.md section 12.4.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
+from dataclasses import replace
 from typing import Final
 
 from comity.node.client.permit_values import PermitValues, compute_pseudonym_key_id
@@ -18,17 +19,28 @@ from comity.node.client.step_schemas import StepResponse
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import format_local_asset_name
 from comity.node.derived_state.export_attempts import list_attempts
+from comity.node.derived_state.locations import get_directory, get_server, is_within
 from comity.node.derived_state.recipients import (
     find_feed,
     get_feed_asset,
     list_recipients,
     list_unknown_periods,
 )
-from comity.node.derived_state.versions import Version, is_sent_by_export, list_latest_versions
+from comity.node.derived_state.versions import (
+    Version,
+    is_sent_by_export,
+    list_latest_versions,
+    list_records_across_coalitions,
+)
 from comity.node.intents.execution.masking_lineage import MaskingTracer
 from comity.node.store.head_names import is_production_head
 from comity.node.store.queries import iter_heads_by_asset
+from comity.node.store.state_rows import DeliveryRow
+from comity.protocol.bodies.deliveries import Delivery
+from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.decision_inputs.value_obligations import PSEUDONYM
+from comity.protocol.limits import STRING_BYTES_MAX
+from comity.protocol.serialization.encoding import decode
 from comity.protocol.serialization.identifiers import PRODUCTION
 
 JOINABLE: Final = "pseudonyms_joinable"
@@ -73,7 +85,7 @@ def require_no_other_holder(
     if only_entries and not entries:
         return
     own = entries.get(name.casefold())
-    for holder, other_asset in _iter_holders(core, set(keys)):
+    for holder, other_asset in _iter_holders(core, set(keys), own):
         other = entries.get(holder.casefold())
         if holder.casefold() == name.casefold() or (own and other and _may_join(own, other)):
             continue
@@ -135,11 +147,16 @@ def _may_join(one: RecipientEntry, other: RecipientEntry) -> bool:
     return one.key == other.key or (one.key in other.joins_with and other.key in one.joins_with)
 
 
-def _iter_holders(core: CoalitionCore, keys: set[str]) -> Iterator[tuple[str, str]]:
+def _iter_holders(
+    core: CoalitionCore, keys: set[str], own: RecipientEntry | None
+) -> Iterator[tuple[str, str]]:
     """Yield the name of each holder of one of the keys, with the export that gave it the pseudonyms."""
-    for attempt in list_attempts(core):
+    for attempt in _list_sent_files(core):
         holder = attempt.recipient or attempt.declared_recipient
-        if holder and attempt.status != "failed" and not keys.isdisjoint(attempt.pseudonym_keys):
+        # A server that got another export stands for an unnamed party. A local file may have gone nowhere.
+        if not holder and own and get_server(attempt.destination) and not find_feed(core, own, attempt.asset):
+            holder = get_directory(attempt.destination)
+        if holder and not keys.isdisjoint(attempt.pseudonym_keys):
             yield holder, attempt.asset
 
     # Someone else delivers the exports that other runners write, so a written version counts as sent.
@@ -149,6 +166,52 @@ def _iter_holders(core: CoalitionCore, keys: set[str]) -> Iterator[tuple[str, st
                 continue
             if not keys.isdisjoint(list_pseudonym_keys(coalition, version)):
                 yield find_declared_recipient(core, asset), asset
+
+
+def _list_sent_files(core: CoalitionCore) -> list[Attempt]:
+    """Return the files that may have been sent, oldest first, each with the recipient whose location now has it."""
+    attempts = list_attempts(core)
+    entries = [each.entry for each in list_recipients(core)]
+    sent: list[Attempt] = []
+    for attempt in (*_list_older_deliveries(core, attempts), *attempts):
+        if attempt.status == "failed":
+            continue
+        located = (entry.key for entry in entries if is_within(attempt.destination, entry.to))
+        sent.append(attempt if attempt.recipient else replace(attempt, recipient=next(located, "")))
+    return sent
+
+
+def _list_older_deliveries(core: CoalitionCore, attempts: Collection[Attempt]) -> list[Attempt]:
+    """Describe each export's last delivery to each directory before 0.9.0, which saved no attempts."""
+    known = {attempt.version for attempt in attempts}
+    latest: dict[tuple[str, str], tuple[CoalitionCore, Version, str]] = {}
+    for coalition in core.coalitions:
+        for row in coalition.store.find_all(DeliveryRow):
+            if row.version.hex() in known:
+                continue
+            version = coalition.record_set.get(row.version, MaterializationRecord)
+            if version is None:
+                continue
+            destination = decode(row.details, Delivery, STRING_BYTES_MAX).destination
+            key = (version.body.asset, get_directory(destination))
+            if key not in latest or latest[key][1].header.at < version.header.at:
+                latest[key] = (coalition, version, destination)
+    # A version with an attempt has further records in its other coalitions.
+    older = [
+        Attempt(
+            version.body.asset,
+            "",
+            version.header.at,
+            "delivered",
+            destination,
+            pseudonym_keys=list_pseudonym_keys(coalition, version),
+        )
+        for coalition, version, destination in latest.values()
+        if known.isdisjoint(
+            record.id.hex() for _, record in list_records_across_coalitions(coalition, version)
+        )
+    ]
+    return sorted(older, key=lambda attempt: attempt.at)
 
 
 def _list_declared_partitions(core: CoalitionCore) -> set[tuple[str, str]]:
@@ -168,8 +231,9 @@ def require_same_keys(core: CoalitionCore, attempt: Attempt, recipient: Recipien
     """Refuse pseudonyms that the recipient couldn't match with its last file, unless its entry accepts the new key."""
     earlier = [
         each
-        for each in list_attempts(core, attempt.asset)
-        if each.recipient == recipient.key and each.status == "delivered" and each.pseudonym_keys
+        for each in (_list_sent_files(core) if attempt.pseudonym_keys else ())
+        if (each.asset, each.recipient, each.status) == (attempt.asset, recipient.key, "delivered")
+        and each.pseudonym_keys
     ]
     new_keys = sorted(set(attempt.pseudonym_keys).difference(earlier[-1].pseudonym_keys)) if earlier else []
     feed = find_feed(core, recipient, attempt.asset)

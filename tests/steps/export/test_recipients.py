@@ -11,6 +11,7 @@ import pytest
 from comity import Asset, StepError
 from comity.node.client import NodeError
 from comity.node.client.recipient_client import fetch_attempts
+from comity.node.intents.execution import attempt_reports
 from comity.steps.export import delivery
 from export_destinations import open_destination
 from export_shop import read_sent_rows
@@ -192,7 +193,12 @@ def test_key_or_directory_that_got_files_never_passes_to_another_party(shop):
 
 def test_unpublished_end_or_removal_stops_the_feed(shop):
     start_project(shop, {"rx": PLAIN, "fit": PLAIN}, RX + FIT)
-    for text in (FIT, build_entry("rxco", "rx", more="until = 2020-01-01") + FIT, "rxco = 1\n" + FIT):
+    for text in (
+        FIT,
+        build_entry("rxco", "rx", more="until = 2020-01-01") + FIT,
+        "rxco = 1\n" + FIT,
+        f'{RX}lists = {{ new = {{ file = "new.csv", id = "id" }} }}\n{FIT}',
+    ):
         Path("comity/recipients.toml").write_text(text)
         feeds = shop.node.comity("export", "--all", status=1)["feeds"]
         assert {feed["recipient"]: feed["status"] for feed in feeds} == {
@@ -200,6 +206,22 @@ def test_unpublished_end_or_removal_stops_the_feed(shop):
             "fitco": "delivered",
         }
     assert not list(Path("out/rxco").iterdir())
+
+
+@pytest.mark.parametrize("has_attempts", [True, False], ids=["current", "as_stored_by_0.8.0"])
+def test_files_from_before_an_entry_count_as_its_recipients(shop, monkeypatch, has_attempts):
+    start_project(shop, {"rx": PSEUDONYMIZED, "fit": PSEUDONYMIZED})
+    Path("out/rxco").mkdir(parents=True)
+    with monkeypatch.context() as patch:
+        if not has_attempts:
+            patch.setattr(attempt_reports, "_save_attempt", lambda _, attempt: attempt)
+        assert not send(shop, "rx", "out/rxco/a.csv")
+
+    publish(shop, RX + build_entry("fitco", "fit", "operations"), "--accept-loss")
+    assert send(shop, "fit", "out/fitco/a.csv") == ["pseudonyms_joinable"]
+    assert send(shop, "rx", "out/rxco/b.csv") == ["pseudonym_key_changed"]
+    publish(shop, build_entry("rxco", "rx", "operations") + FIT, "--accept-loss")
+    assert not send(shop, "rx", "out/rxco/b.csv") + send(shop, "fit", "out/fitco/a.csv")
 
 
 def test_pseudonyms_that_a_restore_has_forgotten_go_to_nobody_else(shop):
