@@ -76,8 +76,12 @@ def require_no_other_holder(
         only_entries: Whether to ignore the holders that have no entry in `recipients.toml`.
     """
     name = recipient.key if recipient else find_declared_recipient(core, asset)
-    if not keys or not name:
+    if not keys:
         return
+    if not name:
+        # Whoever gets this export is unknown, and so isn't one of the recipients that have an entry.
+        name = "this export's recipient"
+        only_entries = True
 
     # A declared recipient is the same party as the entry that has its name.
     entries = {each.entry.name.casefold(): each.entry for each in list_recipients(core)}
@@ -95,7 +99,11 @@ def require_no_other_holder(
             f"The pseudonyms in {format_local_asset_name(core, asset)} have the same key as those that {holder} got"
             f" in {format_local_asset_name(core, other_asset)}, so {name} and {holder} could join their files."
         )
-        setting = f"set its `purpose` in comity/{RECIPIENTS_FILE}" if recipient else "use it for this export"
+        setting = (
+            f"set its `purpose` in comity/{RECIPIENTS_FILE}"
+            if recipient
+            else "use it for this export, as with `--purpose`"
+        )
         hint = (
             f"Each purpose has its own key, so add a purpose for {name} to the policy, {setting}, and run `comity"
             " policy publish`. If an upstream table creates the pseudonyms, move `pseudonymize` to the export's entry."

@@ -161,6 +161,15 @@ def test_declared_recipient_and_recipient_get_different_pseudonyms(shop, is_writ
         assert list(caught.value.codes) == ["pseudonyms_joinable"]
 
 
+def test_export_without_a_recipient_needs_a_purpose_that_no_recipient_has(shop):
+    start_project(
+        shop, {"rx": PSEUDONYMIZED, "pilot": PSEUDONYMIZED}, build_entry("rxco", "rx", "operations")
+    )
+    assert not send(shop, "rx", "out/rxco/a.csv")
+    assert send(shop, "pilot", "pilot.csv") == ["pseudonyms_joinable"]
+    assert not send(shop, "pilot", "pilot.csv", "--purpose", "coaching")
+
+
 def test_inherited_pseudonyms_go_to_only_one_recipient(shop):
     start_project(shop, {"rx": PLAIN, "fit": PLAIN}, RX + FIT)
     policy = Path("comity/policy.toml")
