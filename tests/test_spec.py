@@ -197,6 +197,10 @@ def collect_source_codes() -> Codes:
     codes[BRIDGE] -= {"key_refused", "sealing_unready", "store_not_sealing"}
     # A site's runner refuses in its node's words, and the node shows answers without a runner.
     codes[BRIDGE] -= {"not_permitted", "offer_refused", "question_refused", "way_not_possible"}
+    # An export job makes the node's checks of a recipient early, and audit mode predicts a vote's cause.
+    codes[BRIDGE] -= {"destination_not_allowed", "recipient_inactive", "observation_failed"}
+    # An export job reports these causes of a failed attempt as plain strings.
+    codes[BRIDGE] |= {"export_failed", "export_interrupted"}
     codes[NODE] -= {"data_unreadable"}
     return dict(codes)
 

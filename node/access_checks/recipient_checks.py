@@ -32,8 +32,6 @@ from comity.protocol.limits import STRING_BYTES_MAX
 from comity.protocol.serialization.encoding import decode
 from comity.protocol.serialization.toml_values import quote_toml_string
 
-WRONG_DESTINATION: Final = "destination_not_allowed"
-RECIPIENT_STOPPED: Final = "recipient_inactive"
 _PUBLISH: Final = f"comity/{RECIPIENTS_FILE}, and run `comity policy publish`"
 
 
@@ -63,7 +61,7 @@ def require_no_recipient(core: CoalitionCore, assets: Iterable[str]) -> None:
         hint = (
             f"Run `comity export --recipient {quote_for_shell(key)}`, or give this step's table another name."
         )
-        raise RequestRefusedError(WRONG_DESTINATION, message, 409, hint)
+        raise RequestRefusedError("destination_not_allowed", message, 409, hint)
 
 
 def require_allowed_destination(
@@ -88,24 +86,24 @@ def require_allowed_destination(
     if find_feed(core, entry, asset) is None:
         message = f"{destination} is in the location of the recipient {entry.key}, which doesn't get {name}."
         hint = f"Check the destination. If {entry.name} should get this export, add it to that entry in {_PUBLISH}."
-        raise RequestRefusedError(WRONG_DESTINATION, message, 409, hint)
+        raise RequestRefusedError("destination_not_allowed", message, 409, hint)
     if resolve_dots(destination) != destination:
         message = (
             f"A recipient's destination can't have an empty, `.`, or `..` segment, but {destination} does."
         )
-        raise RequestRefusedError(WRONG_DESTINATION, message, 409)
+        raise RequestRefusedError("destination_not_allowed", message, 409)
 
     # The recipient's terms must be met.
     _require_active(found)
     if purpose and purpose != entry.purpose:
         message = f"The recipient {entry.key} gets files only for the purpose {entry.purpose}, and not for {purpose}."
-        raise RequestRefusedError(WRONG_DESTINATION, message, 409, "Remove `--purpose`.")
+        raise RequestRefusedError("destination_not_allowed", message, 409, "Remove `--purpose`.")
     if entry.encrypt_to:
         message = (
             f"The recipient {entry.key} has an encryption key, and `comity export` can't encrypt a file."
         )
         hint = f"If {entry.name} may get unencrypted files, remove `encrypt_to` from {_PUBLISH}."
-        raise RequestRefusedError(WRONG_DESTINATION, message, 409, hint)
+        raise RequestRefusedError("destination_not_allowed", message, 409, hint)
     return entry
 
 
@@ -114,7 +112,7 @@ def _build_outside_error(name: str, destination: str, own: list[PublishedRecipie
     if not current:
         message = f"{name} belongs to the recipient {own[0].entry.key}, which was removed."
         hint = f"To send it again, add a recipient for it to {_PUBLISH}."
-        return RequestRefusedError(RECIPIENT_STOPPED, message, 409, hint)
+        return RequestRefusedError("recipient_inactive", message, 409, hint)
     locations = " or ".join(f"{entry.to} ({entry.key})" for entry in current)
     message = f"{name} may be sent only to {locations}, and not to {destination}."
     # If only the server differs, the rest of the path may belong to the file's name.
@@ -124,7 +122,7 @@ def _build_outside_error(name: str, destination: str, own: list[PublishedRecipie
         "Check the destination, and the job's endpoint or account. If the recipient has moved, set"
         f" `to = {quote_toml_string(location)}` in {_PUBLISH}."
     )
-    return RequestRefusedError(WRONG_DESTINATION, message, 409, hint)
+    return RequestRefusedError("destination_not_allowed", message, 409, hint)
 
 
 def _require_active(recipient: PublishedRecipient) -> None:
@@ -140,7 +138,7 @@ def _require_active(recipient: PublishedRecipient) -> None:
     else:
         message = f"The node was restored from a backup, so its entry for the recipient {entry.key} may be out of date."
         hint = f"Check {_PUBLISH}."
-    raise RequestRefusedError(RECIPIENT_STOPPED, message, 409, hint)
+    raise RequestRefusedError("recipient_inactive", message, 409, hint)
 
 
 def _require_known_server(core: CoalitionCore, asset: str, destination: str) -> None:
@@ -160,7 +158,7 @@ def _require_known_server(core: CoalitionCore, asset: str, destination: str) -> 
         f'[[vendor.files]]\nexport = {quote_toml_string(name)}\nfrom = "SOURCE"\n'
         f"name = {quote_toml_string(destination.rpartition('/')[2])}"
     )
-    raise RequestRefusedError(WRONG_DESTINATION, message, 409, hint)
+    raise RequestRefusedError("destination_not_allowed", message, 409, hint)
 
 
 def _list_delivered_servers(core: CoalitionCore, asset: str) -> set[str]:

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 from dataclasses import replace
-from typing import Final
 
 from comity.node.client.permit_values import PermitValues, compute_pseudonym_key_id
 from comity.node.client.problems import RequestRefusedError
@@ -42,9 +41,6 @@ from comity.protocol.decision_inputs.value_obligations import PSEUDONYM
 from comity.protocol.limits import STRING_BYTES_MAX
 from comity.protocol.serialization.encoding import decode
 from comity.protocol.serialization.identifiers import PRODUCTION
-
-JOINABLE: Final = "pseudonyms_joinable"
-KEY_CHANGED: Final = "pseudonym_key_changed"
 
 
 def list_pseudonym_keys(core: CoalitionCore, version: Version) -> list[str]:
@@ -109,7 +105,7 @@ def require_no_other_holder(
             " policy publish`. If an upstream table creates the pseudonyms, move `pseudonymize` to the export's entry."
             f" To allow the join, give each an entry in comity/{RECIPIENTS_FILE} that lists the other in `joins_with`."
         )
-        raise RequestRefusedError(JOINABLE, message, 409, hint)
+        raise RequestRefusedError("pseudonyms_joinable", message, 409, hint)
     if recipient is not None:
         _require_no_lost_holder(core, recipient, keys)
 
@@ -133,7 +129,7 @@ def _require_no_lost_holder(core: CoalitionCore, recipient: RecipientEntry, keys
                 f"In comity/{RECIPIENTS_FILE}, give a new purpose to the one that has never got these pseudonyms, add"
                 " that purpose to the policy, and run `comity policy publish`."
             )
-            raise RequestRefusedError(JOINABLE, message, 409, hint)
+            raise RequestRefusedError("pseudonyms_joinable", message, 409, hint)
 
 
 def require_outputs_separate(core: CoalitionCore, response: StepResponse, values: PermitValues) -> None:
@@ -256,4 +252,4 @@ def require_same_keys(core: CoalitionCore, attempt: Attempt, recipient: Recipien
         f'If you intend this, add `new_pseudonym_key = "{new_keys[0]}"` to that file\'s entry in'
         f" comity/{RECIPIENTS_FILE}, and run `comity policy publish`. Otherwise, restore the purpose or the key."
     )
-    raise RequestRefusedError(KEY_CHANGED, message, 409, hint)
+    raise RequestRefusedError("pseudonym_key_changed", message, 409, hint)

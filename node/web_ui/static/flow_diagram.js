@@ -81,8 +81,10 @@ function linkToFlowRecipient(days, flow) {
 
 /** @type {(x: number, y: number, text: string, href: string) => Node} */
 function drawBox(x, y, text, href) {
-  const lines = splitLabel(visible(text)).map((line) => el("span", {}, el("bdi", {}, line)));
-  const link = el("a", { class: "box", href, title: visible(text), "aria-label": visible(text) }, lines);
+  const parts = splitLabel(visible(text));
+  const lines = parts.map((line) => el("span", {}, el("bdi", {}, line)));
+  // A link's name must contain its visible text, so only the title has all of a shortened label.
+  const link = el("a", { class: "box", href, title: visible(text), "aria-label": parts.join("") }, lines);
   return shape("foreignObject", { x, y: y - BOX.height / 2, ...BOX }, link);
 }
 
