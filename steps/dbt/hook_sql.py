@@ -18,6 +18,8 @@ _REMOVING_WORDS: Final = frozenset({"delete", "truncate"})
 _WRITING_WORDS: Final = _ADDING_WORDS | _CHANGING_WORDS | _REMOVING_WORDS | {"create", "alter"}
 _CREATED_KINDS: Final = frozenset({"table", "view", "function", "macro", "procedure"})
 _METADATA_COMMANDS: Final = frozenset({"grant", "revoke", "comment", "analyze", "vacuum", "cluster", "set"})
+_NON_STORING_COMMANDS: Final = (_METADATA_COMMANDS - {"set"}) | _REMOVING_WORDS | {"alter", "drop"}
+_READ: Final = re.compile(r"\b(?:select|from|copy)\b|^\s*set\b.*\(", re.IGNORECASE | re.DOTALL)
 
 Effect: TypeAlias = Literal["adds", "changes", "removes"]
 
@@ -66,27 +68,64 @@ def guess_effect(words: list[str]) -> Effect | None:
 @lru_cache(maxsize=CACHED_HOOKS_MAX)
 def find_hook_targets(sql: str, adapter_type: str) -> tuple[HookTarget, ...]:
     """Return what SQL statements write. A statement that can't be parsed may write any table that it mentions."""
+    dialect, statements = _tokenize(sql, adapter_type)
+    if statements is None:
+        return tuple(_guess_targets(list_words(sql)))
+    targets: list[HookTarget] = []
+    for statement in statements:
+        words = list_words(_join_tokens(statement))
+        if not words or words[0] in _METADATA_COMMANDS:
+            continue
+        tree = _parse_statement(dialect, statement, sql)
+        targets += _guess_targets(words) if tree is None else _iter_targets(tree)
+    return tuple(targets)
+
+
+@lru_cache(maxsize=CACHED_HOOKS_MAX)
+def may_store_outside_tables(sql: str, adapter_type: str) -> bool:
+    """Check whether a statement may read a table, and store the result in a variable, a file, or an unknown place."""
+    dialect, statements = _tokenize(sql, adapter_type)
+    if statements is None:
+        return bool(_READ.search(sql))
+    for statement in statements:
+        text = _join_tokens(statement)
+        if not _READ.search(text) or list_words(text)[0] in _NON_STORING_COMMANDS:
+            continue
+        if (tree := _parse_statement(dialect, statement, sql)) is None:
+            return True
+        # A query stores nothing, unless it calls a function that sqlglot doesn't know, such as `set_config`.
+        is_plain_query = tree.key in ("select", "union") and all(
+            node.key != "anonymous" for node in tree.walk()
+        )
+        if not is_plain_query and not any(_iter_targets(tree)):
+            return True
+    return False
+
+
+def split_statements(sql: str, adapter_type: str) -> list[str]:
+    """Return each statement's tokens in lowercase, separated by spaces, and without comments or quotes."""
+    return [_join_tokens(statement).lower() for statement in _tokenize(sql, adapter_type)[1] or ()]
+
+
+def _join_tokens(tokens: list[Any]) -> str:
+    return " ".join(token.text for token in tokens)
+
+
+def _tokenize(sql: str, adapter_type: str) -> tuple[Any, list[list[Any]] | None]:
+    """Return the dialect and the tokens of each statement, which are `None` if sqlglot can't read the text."""
     sqlglot: Any = import_module("sqlglot")
     dialect = sqlglot.Dialect.get_or_raise(adapter_type if sqlglot.Dialect.get(adapter_type) else "")
     try:
         tokens = dialect.tokenize(sql)
     except sqlglot.errors.SqlglotError:
-        return tuple(_guess_targets(list_words(sql)))
+        return dialect, None
     statements: list[list[Any]] = [[]]
     for token in tokens:
         if token.token_type == sqlglot.TokenType.SEMICOLON:
             statements.append([])
         else:
             statements[-1].append(token)
-
-    targets: list[HookTarget] = []
-    for statement in statements:
-        words = list_words(" ".join(token.text for token in statement))
-        if not words or words[0] in _METADATA_COMMANDS:
-            continue
-        tree = _parse_statement(dialect, statement, sql)
-        targets += _guess_targets(words) if tree is None else _iter_targets(tree)
-    return tuple(targets)
+    return dialect, statements
 
 
 def _parse_statement(dialect: Any, tokens: list[Any], sql: str) -> Any:

@@ -17,7 +17,13 @@ from typing import Any, Final
 from comity.libraries.sql_tracing.columns import PLACEHOLDER_PREFIX
 from comity.libraries.sql_tracing.dbt_forecast import replace_references
 from comity.libraries.sql_tracing.dbt_manifest import find_dbt_ancestors
-from comity.steps.dbt.hook_sql import HookTarget, find_hook_targets, guess_effect, list_words
+from comity.steps.dbt.hook_sql import (
+    HookTarget,
+    find_hook_targets,
+    guess_effect,
+    list_words,
+    may_store_outside_tables,
+)
 from comity.steps.dbt.untraced_jinja import JINJA, changes_rows, fetches_values, list_calls
 
 UNTRACED_CODE: Final = "a Python model, function, hook, macro, or custom materialization"
@@ -25,7 +31,13 @@ _PARENT_ADAPTERS: Final = {"redshift": "postgres", "databricks": "spark"}
 _STATEMENT_END: Final = re.compile(r"\{%-?\s*end(?:set|call)\s*-?%\}")
 _VARIABLE: Final = re.compile(r"\{\{-?\s*(?:env_)?var\(.*\}\}", re.DOTALL)
 """Matches a hook whose whole statement is the value of a variable."""
+_STRING: Final = re.compile(r"""'[^']*'|"[^"]*\"""")
 _COMPUTED: Final = f"{PLACEHOLDER_PREFIX}computed"
+_STORED_VALUE: Final = re.compile(
+    r"\b(?:getvariable|current_setting|read_\w+|\w+_scan)\s*\(|(?<![\w'%])[$@]\w|\b(?:from|join)\s+'",
+    re.IGNORECASE,
+)
+"""Matches SQL that reads a variable or a file. Jinja can compute the name, so any hook may have written it."""
 
 
 class UntracedModels:
@@ -66,6 +78,8 @@ class UntracedModels:
                 self._macros[dispatched if adapter in self._adapters else name].append(macro["macro_sql"])
         self._created = defaultdict[str, set[str]](set)
         """The same as `inputs` for what hooks create outside the project, such as temporary tables, by name."""
+        self._stored = set[str]()
+        """The nodes whose values hooks may have stored in variables or files."""
 
         for key, node in (manifest.get("functions") or {}).items():
             self._add(key, self._list_readable(node, node["raw_code"]))
@@ -76,7 +90,7 @@ class UntracedModels:
                 self._read_jinja(node)
             for hook in _list_hooks(node):
                 self._read_hook(node, hook)
-        if any(self._created.values()):
+        if self._stored or any(self._created.values()):
             self._add_readers_of_created_objects()
 
     def list_inputs(self, keys: Iterable[str]) -> set[str]:
@@ -133,10 +147,15 @@ class UntracedModels:
         targets = [
             each for text in texts for each in _iter_targets(text, dialect) if each.effect != "removes"
         ]
-        if not targets:
+        is_stored = any(_may_store_values(text, dialect) for text in texts)
+        if not targets and not is_stored:
             return
         code = " ".join(texts)
         readable = self._list_readable(node, code)
+        if is_stored:
+            self._stored |= readable
+            if hook in _list_hooks(node, kinds=("pre-hook",)) and _is_table(node):
+                self._add(node["unique_id"], readable)
         for target in set(targets):
             if _COMPUTED in target.name:
                 written = {node["unique_id"], *self._find_mentioned_tables(code)}
@@ -158,10 +177,12 @@ class UntracedModels:
                 continue
             code = " ".join(self._iter_with_macros(node, node["raw_code"]))
             # A hook that only writes a log table doesn't make its model a reader of that table.
-            words = set(list_words(replace_references(code)))
+            code = replace_references(code)
             if node["unique_id"] in self.inputs:
-                words.update(list_words(" ".join(_list_hooks(node))))
-            for name in words & self._created.keys():
+                code = " ".join([code, *_list_hooks(node)])
+            if _STORED_VALUE.search(code):
+                self._add(node["unique_id"], self._stored)
+            for name in self._created.keys() & list_words(code):
                 self._add(node["unique_id"], self._created[name])
 
 
@@ -169,14 +190,14 @@ def _is_table(node: Any) -> bool:
     return node["resource_type"] in ("model", "seed", "snapshot")
 
 
-def _list_hooks(node: Any) -> list[str]:
+def _list_hooks(node: Any, kinds: Iterable[str] = ("pre-hook", "post-hook")) -> list[str]:
     """Return the code that dbt runs before and after a node's query, or that of a project's hook."""
     if node["resource_type"] == "operation":
         return [node["raw_code"]]
     if not _is_table(node):
         return []
     config = node["config"]
-    hooks = [hook["sql"] for hook in (*config.get("pre-hook", ()), *config.get("post-hook", ()))]
+    hooks = [hook["sql"] for kind in kinds for hook in config.get(kind, ())]
     return [*hooks, header] if (header := config.get("sql_header")) else hooks
 
 
@@ -184,11 +205,20 @@ def _iter_targets(code: str, dialect: str) -> Iterator[HookTarget]:
     """Yield what a hook or macro writes. If Jinja computes a name, the target's name contains `_COMPUTED`."""
     sql = replace_references(code)
     # Jinja can build a statement from strings, and pass it to `run_query`.
-    strings = re.findall(r"""'[^']*'|"[^"]*\"""", " ".join(JINJA.findall(sql)))
+    strings = _STRING.findall(" ".join(JINJA.findall(sql)))
     if effect := guess_effect(list_words(" ".join(strings))):
         yield HookTarget("", _COMPUTED, effect)
     if _VARIABLE.fullmatch(sql.strip()):
         yield HookTarget("", _COMPUTED, "adds")
-    sql = _STATEMENT_END.sub(";", sql)
-    sql = JINJA.sub(lambda jinja: _COMPUTED if jinja[0].startswith("{{") else " ", sql)
-    yield from find_hook_targets(sql, dialect)
+    yield from find_hook_targets(_remove_jinja(sql), dialect)
+
+
+def _may_store_values(code: str, dialect: str) -> bool:
+    sql = replace_references(code)
+    built = [f" {_COMPUTED} ".join(text[1:-1] for text in _STRING.findall(tag)) for tag in JINJA.findall(sql)]
+    return any(may_store_outside_tables(text, dialect) for text in (_remove_jinja(sql), *built))
+
+
+def _remove_jinja(code: str) -> str:
+    sql = _STATEMENT_END.sub(";", code)
+    return JINJA.sub(lambda jinja: _COMPUTED if jinja[0].startswith("{{") else " ", sql)

@@ -16,17 +16,21 @@ MACROS = {
 }
 
 
-def is_untraced(code="select 1", statements=""):
-    macros = MACROS | {"shop.materialization_custom_default": statements}
-    model = {
-        "unique_id": "model.shop.names",
+def build_model(name, code):
+    return {
+        "unique_id": name,
         "resource_type": "model",
-        "name": "names",
-        "alias": "names",
+        "name": name,
+        "alias": name,
         "raw_code": code,
         "config": {"materialized": "custom"},
         "depends_on": {"nodes": [], "macros": []},
     }
+
+
+def is_untraced(code="select 1", statements=""):
+    macros = MACROS | {"shop.materialization_custom_default": statements}
+    model = build_model("names", code)
     manifest = {
         "metadata": {"adapter_type": "duckdb"},
         "nodes": {model["unique_id"]: model},
@@ -65,3 +69,28 @@ def test_jinja_is_untraced_only_if_it_fetches_values(code, expected):
 )
 def test_materialization_is_untraced_only_if_it_does_more_than_store_the_query(statements, expected):
     assert is_untraced(statements=statements) is expected
+
+
+@pytest.mark.parametrize(
+    ("kind", "hook", "expected"),
+    [
+        ("pre-hook", "set variable names = (select list(name) from {{ ref('people') }})", {"own", "reader"}),
+        ("sql_header", "set variable names = (from people);", {"own", "reader"}),
+        (
+            "pre-hook",
+            "{% do run_query('set variable n = (from ' ~ ref('people') ~ ')') %}",
+            {"own", "reader"},
+        ),
+        ("pre-hook", "select set_config('app.name', max(name), false) from people", {"own", "reader"}),
+        ("post-hook", "copy {{ this }} to 'rows.csv'", {"reader"}),
+        ("pre-hook", "set threads = 1; select count(*) from people; grant select on people to bi", set()),
+        ("pre-hook", "insert into log select count(*) from people; delete from {{ this }}", set()),
+    ],
+)
+def test_hook_that_stores_values_outside_tables_makes_their_readers_untraced(kind, hook, expected):
+    queries = {"people": "select 1", "own": "select 1", "reader": "select getvariable('names')"}
+    nodes = {name: build_model(name, code) for name, code in queries.items()}
+    nodes["own"]["config"][kind] = hook if kind == "sql_header" else [{"sql": hook}]
+    manifest = {"metadata": {"adapter_type": "duckdb"}, "nodes": nodes, "sources": {}, "macros": {}}
+
+    assert UntracedModels(manifest).inputs.keys() == expected
