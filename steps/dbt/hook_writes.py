@@ -20,6 +20,7 @@ from comity.steps.dbt.internals import get_task_adapter
 from comity.steps.dbt.model import get_dbt_error_class
 from comity.steps.dbt.patching import patch_method
 from comity.steps.dbt.plan import DbtPlan, ModelResultsFile
+from comity.steps.dbt.python_writes import list_python_statements
 from comity.steps.dbt.relation_rules import RelationRules
 from comity.steps.dbt.relations import identify_relation
 from comity.steps.enforcement.obligations import NOT_ENFORCEABLE
@@ -40,6 +41,7 @@ def protect_exports(plan: DbtPlan, known: RelationsResponse) -> None:
         check = _WriteCheck(plan, known, adapter, task.manifest)
         if check.enforced or plan.predicted:
             patch_method(type(adapter), "execute", check.on_statement)
+            patch_method(type(adapter), "submit_python_job", check.on_statement)
         return original()
 
     patch_method(import_module("dbt.task.run").RunTask, "before_run", start_checking)
@@ -80,12 +82,15 @@ class _WriteCheck:
     def on_statement(self, original: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
         # dbt names a connection after the node that it runs.
         running = self._manifest.nodes.get(self._adapter.connections.get_thread_connection().name)
-        for export, table in self._iter_writes(str(arguments.get("sql")), running):
+        is_python = "sql" not in arguments and getattr(running, "language", "") == "python"
+        statements = list_python_statements(running.raw_code) if is_python else [str(arguments.get("sql"))]
+        writes = [write for sql in statements for write in self._iter_writes(sql, running)]
+        for export, table in writes:
             results = ModelResultsFile(self._results_path)
             # A view's own check covers what was written to its tables before its build.
             if table.unique_id != export and export in self._selected and export not in results.read_latest():
                 continue
-            cause = _explain_write(self._manifest.nodes[export], table, running)
+            cause = _explain_write(self._manifest.nodes[export], table, running, is_python=is_python)
             if export in self.enforced:
                 raise get_dbt_error_class()(f"Comity: {cause.message}")
             # The model that runs the statement would fail. The report has no entry for a project's hook.
@@ -113,9 +118,11 @@ class _WriteCheck:
                     yield export, table
 
 
-def _explain_write(export: Any, table: Any, running: Any) -> CodedReason:
+def _explain_write(export: Any, table: Any, running: Any, *, is_python: bool) -> CodedReason:
     writer = "An on-run-start or on-run-end hook"
-    if running is not None and running.is_refable:
+    if is_python:
+        writer = f"The Python model {running.name}"
+    elif running is not None and running.is_refable:
         writer = f"A hook or macro of {running.name}"
     if table is export:
         problem = (

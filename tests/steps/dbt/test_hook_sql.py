@@ -3,6 +3,7 @@
 import pytest
 
 from comity.steps.dbt.hook_sql import find_hook_targets, may_write
+from comity.steps.dbt.python_writes import list_python_statements
 
 
 @pytest.mark.parametrize(
@@ -54,3 +55,23 @@ def test_finds_the_effect_on_a_table(adapter, sql, effect):
 
     assert effects == ({effect} if effect else set())
     assert may_write(sql) or not effect
+
+
+@pytest.mark.parametrize(
+    ("code", "expected"),
+    [
+        ("session.execute(f'update {schema}.feed set plan = {value}')", True),
+        ("name = 'exports.feed'; session.execute(f'update {name} set plan = 1')", True),
+        ("name = 'feed'; session.execute('insert into exports.' + name + ' from rows')", True),
+        ("rows.insert_into('exports.feed')", True),
+        (
+            "'update feed set plan = 1'; session.sql('select * from feed'); labels.update(source='feed')",
+            False,
+        ),
+        ("dbt.ref('feed').insert_into('log')", False),
+    ],
+)
+def test_finds_the_table_that_a_python_model_writes(code, expected):
+    targets = [find_hook_targets(sql, "duckdb") for sql in list_python_statements(code)]
+
+    assert any(target.name == "feed" for found in targets for target in found) is expected

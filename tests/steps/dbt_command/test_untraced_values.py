@@ -235,6 +235,32 @@ def test_rows_of_an_unrecorded_build_are_compared_without_the_hook(shop, monkeyp
     assert "personal_kept" in export_table(shop, "hooked", status=1)[0]
 
 
+def test_values_from_a_session_variable_are_compared(shop):
+    start(shop, "feed")
+    hook = "set variable names = (select map(list(id), list(last_name)) from raw.people)"
+    shop.write(feed=configure(f"select id, getvariable('names')[id] as plan from {PEOPLE}", pre_hook=hook))
+
+    refused = shop.dbt("run").expect(1, feed="error")
+
+    assert "last_name" in refused.messages["feed"]
+    assert list_leaking_tables(shop) == set()
+
+
+def test_python_model_that_writes_to_an_export_is_refused_as_predicted(shop):
+    start(shop, "feed")
+    shop.write(feed=configure(f"select id, plan from {PEOPLE}", materialized="table"))
+    code = "def model(dbt, session):\n    session.execute(%r)\n    return dbt.ref('feed').count('*')\n"
+    statement = "update main.feed set plan = last_name from raw.people where people.id = feed.id"
+    (shop.folder / "models/fill.py").write_text(code % statement)
+
+    shop.dbt("run").expect(1, feed="success", fill="error")
+    assert list_leaking_tables(shop) == set()
+
+    shop.node.comity("audit-mode", "start", "*/**", "feed")
+    shop.dbt("run").expect(0)
+    assert read_predicted_codes(shop)["fill"] == "restriction_not_enforceable"
+
+
 def test_dates_in_another_order_count_as_a_copy(shop):
     start(shop, "feed")
     hook = "update {{ this }} set plan = (select born from raw.people where people.id = hooked.id * 7 % 60)"
