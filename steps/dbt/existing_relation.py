@@ -10,11 +10,12 @@ from typing import Final
 
 from comity.libraries.sql_tracing.dbt_support import STORED_QUERY_MATERIALIZATIONS
 from comity.node.client import CodedReason, PermittedOutput
+from comity.node.client.problems import format_truncated_list
 from comity.node.client.relation_schemas import RelationWrite
 from comity.steps.dbt.built_relation import open_relation
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.quarantine import restrict_existing_table
-from comity.steps.dbt.restricting import needs_explicit_columns
+from comity.steps.dbt.restricting import has_restrictions, needs_explicit_columns
 from comity.steps.enforcement.obligations import NOT_ENFORCEABLE, has_value_obligations
 from comity.steps.tables.formats import UnwritableError, as_sentence, build_unwritable_error
 
@@ -54,6 +55,22 @@ def require_permitted_existing_rows(model: DbtModel, permitted: PermittedOutput)
     raise _add_advice(
         violation, fix if model.has_run_pre_hooks else f"Comity did not change the existing rows. {fix}"
     )
+
+
+def require_no_withheld_values(model: DbtModel, permitted: PermittedOutput) -> None:
+    """Raise `UnwritableError` if a table that a custom materialization reuses has values in a withheld column."""
+    # A pre-hook may have dropped the table.
+    if not has_restrictions(permitted) or model.find_table_columns(model.stored_rows) is None:
+        return
+    relation = open_relation(model)
+    allowed = relation.get_allowed_columns(permitted)
+    if names := relation.list_non_empty_columns([name for name in relation.names if name not in allowed]):
+        problem = (
+            f"The materialization {model.materialized} reuses the existing table, in which these withheld columns"
+            f" are still readable: {format_truncated_list(names)}."
+        )
+        fix = f"Run `drop table {model.name}`, and build the model again."
+        raise build_unwritable_error(NOT_ENFORCEABLE, problem, fix)
 
 
 def _add_advice(cause: CodedReason, advice: str) -> UnwritableError:

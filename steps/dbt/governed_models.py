@@ -23,7 +23,12 @@ from comity.steps.dbt import error_hints
 from comity.steps.dbt.backups import list_backups, require_private_backups
 from comity.steps.dbt.built_relation import open_relation
 from comity.steps.dbt.error_hints import BuiltColumns
-from comity.steps.dbt.existing_relation import StoredQuery, digest_definition, require_permitted_existing_rows
+from comity.steps.dbt.existing_relation import (
+    StoredQuery,
+    digest_definition,
+    require_no_withheld_values,
+    require_permitted_existing_rows,
+)
 from comity.steps.dbt.exports import describe_model_columns, require_no_pii_in_query
 from comity.steps.dbt.follow_ups import FollowUpRequest, FollowUpResponse, SourcesByModel
 from comity.steps.dbt.input_versions import InputVersions
@@ -51,6 +56,7 @@ from comity.steps.dbt.plan import DbtPlan, ModelResult, ModelResultsFile
 from comity.steps.dbt.quarantine import quarantine_relation
 from comity.steps.dbt.relation_rules import RelationRules
 from comity.steps.dbt.relations import identify_relation
+from comity.steps.dbt.replaced_tables import watch_replacement
 from comity.steps.dbt.restricting import (
     ModelWithholding,
     has_restrictions,
@@ -192,6 +198,13 @@ class PermitEnforcer:
             with self._lock:
                 self._undeclared[model.id] = columns
                 self._states[model.id].follow_ups += 1
+        watch_replacement(model, lambda: self._check_reused_table(model))
+
+    def _check_reused_table(self, model: DbtModel) -> None:
+        try:
+            require_no_withheld_values(model, self._plan.models[model.id])
+        except UnwritableError as exc:
+            raise self._record_refusal(model, exc.cause) from exc
 
     def _update_plan(self, model: str) -> None:
         """Request the follow-up decision that a model needs, and apply those that the step's other commands got."""
@@ -502,6 +515,9 @@ class PermitEnforcer:
             keeps_rows = model.is_incremental_or_snapshot
             state.outdated = describe_outdated_classes(permitted.asset, outdated, keeps_rows=keeps_rows)
             state.warnings.append(state.outdated)
+        if model.has_kept_rows is not None:
+            has_other_rows = model.reads_itself or model.settings.has_foreign_rows
+            self._keeps_older_rows[model.id] = model.has_kept_rows or has_other_rows
         has_older_rows = self._keeps_older_rows.get(model.id, False)
         definition = digest_definition(model, state.definition)
         result = describe_content(model, content, permitted, state.withheld.columns, definition)

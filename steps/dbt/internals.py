@@ -25,6 +25,7 @@ from comity.steps.dbt.partial_parsing import install_stale_file_check
 from comity.steps.dbt.patching import patch_method
 from comity.steps.dbt.plugins import BypassCheck, disable_state_plugin, run_materialization
 from comity.steps.dbt.relations import identify_relation
+from comity.steps.dbt.replaced_tables import watch_replacement
 from comity.steps.dbt.table_changes import drop_stored_failures
 
 SUPPORTED_VERSIONS: Final = ("1.9.3", "1.12")
@@ -197,6 +198,7 @@ def install_build_observer(on_built: Callable[[DbtModel], None]) -> None:
     def build_and_report(original: Callable[[], Any], call_arguments: Mapping[str, Any]) -> Any:
         model = DbtModel(call_arguments["self"].adapter, call_arguments["model"], call_arguments["context"])
         watch_writes(model)
+        watch_replacement(model)
         result = original()
         on_built(model)
         return result

@@ -57,6 +57,10 @@ class DbtModel:
         self.has_run_pre_hooks = False
         self.has_written = True
         """Whether the materialization may have stored rows. See `steps/dbt/kept_tables.py`."""
+        self.has_kept_rows: bool | None = None
+        """Whether a custom materialization may have kept rows, if `steps/dbt/replaced_tables.py` has watched it."""
+        self.has_reused_table = False
+        """Whether that materialization wrote to the existing table, with its existing columns."""
         self._are_hooks_postponed = False
         self.traced_columns: set[str] | None = None
         """The case-folded columns that no post-hook has added, if an added one could be a copy of a protected one."""
@@ -90,14 +94,16 @@ class DbtModel:
         if self.materialized != "incremental":
             return replace(self.settings, reads_itself=self.reads_itself)
         # In DuckDB and PostgreSQL, the first build of an incremental model supports everything that a table does.
-        is_refreshed = bool(self._call_macro("should_full_refresh")) or (
-            self.is_local and not self.will_add_to_existing_table()
-        )
+        is_refreshed = self.is_full_refresh or (self.is_local and not self.will_add_to_existing_table())
         # The compiled SQL of a first build doesn't show what later builds will read.
         will_read_itself = not is_refreshed and has_this_reference(self.node.raw_code)
         return replace(
             self.settings, is_refreshed=is_refreshed, reads_itself=self.reads_itself or will_read_itself
         )
+
+    @property
+    def is_full_refresh(self) -> bool:
+        return bool(self._call_macro("should_full_refresh"))
 
     @property
     def may_hide_renamed_columns(self) -> bool:
@@ -314,7 +320,7 @@ class DbtModel:
         is_any_table = kind == "table" and not self.is_local
         if relation is None or (relation.type == "view" if is_any_table else relation.type != kind):
             return False
-        return self.materialized == "snapshot" or not self._call_macro("should_full_refresh")
+        return self.materialized == "snapshot" or not self.is_full_refresh
 
     @property
     def bookkeeping_columns(self) -> set[str]:

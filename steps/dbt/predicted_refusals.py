@@ -32,7 +32,7 @@ from comity.protocol.decision_inputs.column_classes import filter_listed_columns
 from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.dbt.backups import require_private_backups
 from comity.steps.dbt.constraints import require_constraints_met
-from comity.steps.dbt.existing_relation import StoredQuery
+from comity.steps.dbt.existing_relation import StoredQuery, require_no_withheld_values
 from comity.steps.dbt.follow_ups import declare_columns
 from comity.steps.dbt.input_versions import InputVersions
 from comity.steps.dbt.kept_tables import require_current_rows
@@ -204,6 +204,7 @@ class RefusalPredictor:
             try:
                 built = model_class(model.adapter, model.node, model.context)
                 built.has_written = model.has_written
+                built.has_reused_table = model.has_reused_table
                 self._check_model(built, permitted)
             except UnwritableError as exc:
                 return exc.cause
@@ -269,3 +270,5 @@ class RefusalPredictor:
                 rows = EngineRows(model.engine, model.stored_rows, "restricted")
                 require_no_keys_or_ssns(rows.scan_for_pii(permitted), permitted)
             self._untraced.require_no_copies(model, permitted, model.stored_rows)
+            if model.has_reused_table:
+                require_no_withheld_values(model, permitted)
