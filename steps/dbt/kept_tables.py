@@ -113,11 +113,12 @@ def require_current_rows(model: DbtModel, *, can_refresh: bool = True) -> None:
     if model.has_written:
         return
     if model.materialized != "materialized_view":
+        kind = "view" if getattr(model.get_relation(), "type", None) == "view" else "table"
         problem = (
-            f"The materialization {model.materialized} left the existing table as it was, so a new record would list"
-            " inputs that the table doesn't reflect."
+            f"The materialization {model.materialized} left the existing {kind} as it was, so a new record would list"
+            f" inputs that the {kind} may not reflect."
         )
-        fix = f"To keep the table, run dbt with `--exclude {model.node.name}`. To rebuild it, drop it first."
+        fix = f"To keep the {kind}, run dbt with `--exclude {model.node.name}`. To rebuild it, drop it first."
         raise build_unwritable_error("content_changed", problem, fix)
     if can_refresh:
         model.adapter.execute(f"refresh materialized view {model.name}", auto_begin=True)
