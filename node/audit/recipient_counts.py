@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from typing import NamedTuple
 
+from comity.node.audit.row_entries import list_entry_exports
 from comity.node.audit.rows import DISCLOSING_OUTCOMES, ENTRY_OUTCOME, UPLOAD_OUTCOMES, ReportRow
 from comity.node.audit.wording import Wording
 
@@ -18,15 +19,15 @@ from comity.node.audit.wording import Wording
 class _Target(NamedTuple):
     """What an upload's row says about who got the file."""
 
+    export: str
     key: str
     declared: str
     directory: str
 
 
 def _get_target(row: ReportRow) -> _Target:
-    return _Target(
-        row.recipient_key, row.declared_recipient, row.destination[: row.destination.rfind("/") + 1]
-    )
+    directory = row.destination[: row.destination.rfind("/") + 1]
+    return _Target(row.asset.partition("/")[2], row.recipient_key, row.declared_recipient, directory)
 
 
 class RecipientTally:
@@ -37,16 +38,15 @@ class RecipientTally:
         self._counts = defaultdict[_Target, Counter[str]](Counter)
         self._names: dict[str, tuple[str, str]] = {}
         """The time of each recipient's latest row, and its name in that row, by key."""
-        self._locations: dict[str, tuple[str, str]] = {}
-        """The time of the latest entry for each location, and that entry's key."""
+        self._locations: dict[tuple[str, str], tuple[str, str]] = {}
+        """The time of the latest entry for each export and location, and that entry's key."""
 
     def add_row(self, row: ReportRow) -> None:
         if key := row.recipient_key:
             self._names[key] = max(self._names.get(key, ("", "")), (row.at, row.recipient_name))
-            if row.outcome == ENTRY_OUTCOME:
-                self._locations[row.destination] = max(
-                    self._locations.get(row.destination, ("", "")), (row.at, key)
-                )
+            for export in list_entry_exports(row) if row.outcome == ENTRY_OUTCOME else ():
+                place = (export, row.destination)
+                self._locations[place] = max(self._locations.get(place, ("", "")), (row.at, key))
         if row.outcome in UPLOAD_OUTCOMES:
             self._counts[_get_target(row)][row.outcome] += 1
 
@@ -63,8 +63,12 @@ class RecipientTally:
         return sum(any(each[outcome] for outcome in DISCLOSING_OUTCOMES) for each in counts)
 
     def _name_target(self, target: _Target) -> str:
-        # A file that was sent before its recipient had an entry belongs to the entry that contains its directory.
-        containing = [entry for to, entry in self._locations.items() if target.directory.startswith(to)]
+        # A file that was sent before its recipient had an entry belongs to the entry with its export and directory.
+        containing = [
+            entry
+            for (export, to), entry in self._locations.items()
+            if export == target.export and target.directory.startswith(to)
+        ]
         _, located = max(containing, default=("", ""))
         if key := target.key or located:
             _, name = self._names[key]

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
+from contextlib import suppress
 
 import msgspec
 
@@ -52,6 +53,14 @@ def _read_entry(record: StoredRecord, details: bytes) -> tuple[_Entry, bool] | N
         return msgspec.json.decode(entry, type=_Entry), is_removed
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return None
+
+
+def list_entry_exports(row: ReportRow) -> list[str]:
+    """Return the exports in a `recipient_published` row's entry, or none if the row has no valid details."""
+    with suppress(ValueError, msgspec.DecodeError, RecursionError):
+        entry = bytes.fromhex(row.change_details)[SALT_BYTES + 1 :]
+        return [file.export for file in msgspec.json.decode(entry, type=_Entry).files]
+    return []
 
 
 def set_entry_fields(

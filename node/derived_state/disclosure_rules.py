@@ -16,6 +16,7 @@ from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.pooling.records import OFFER_EXTRACT_MEDIA_TYPE, is_site_response_asset
 from comity.protocol.serialization.envelope import Header
 from comity.protocol.serialization.identifiers import get_member_id
+from comity.protocol.serialization.name_escaping import unescape_asset_names
 
 How: TypeAlias = Literal[
     "export", "copy", "answer", "use", "agent", "effect", "forward", "delivery", "key", "extract"
@@ -39,18 +40,26 @@ class RecipientName(NamedTuple):
 
 
 def name_delivery_recipient(
-    destination: str, recipients: Iterable[PublishedRecipient], *, key: str = "", declared: str = ""
+    asset: str,
+    destination: str,
+    recipients: Iterable[PublishedRecipient],
+    *,
+    key: str = "",
+    declared: str = "",
 ) -> RecipientName:
     """Name the recipient of a file that `comity export` sent or may have sent. The file's own name is never used.
 
     `key` is the recipient in the file's attempt, and `declared` is the `declared_recipient` of the file's version.
-    A file without a `key`, such as one from before its recipient was published, is matched by its location.
+    A file without a `key`, such as one from before its recipient was published, belongs to the entry that has both its
+    export and its location.
     """
-    found = [
-        each
-        for each in recipients
-        if (each.entry.key == key if key else is_within(destination, each.entry.to))
-    ]
+    export = unescape_asset_names(asset.partition("/")[2])
+    found: list[PublishedRecipient] = []
+    for each in recipients:
+        has_export = any(feed.export == export for feed in each.entry.files)
+        is_located = has_export and is_within(destination, each.entry.to)
+        if each.entry.key == key or (is_located and not key):
+            found.append(each)
     if found:
         entry = min(found, key=lambda each: (each.state == "removed", -each.published_at)).entry
         return RecipientName("recipient", entry.name, entry.key)

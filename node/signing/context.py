@@ -259,18 +259,15 @@ class SigningContext:
         )
         if isinstance(path, SigningDevice):
             salt_key = load_or_create_salt_secret(self.home)
-            return _vary_salts(
-                SigningIdentity(self.read_config().member, path, salt_key, coalition=coalition)
-            )
+            return SigningIdentity(self.read_config().member, path, salt_key, coalition=coalition)
         if not path.exists():
             raise ConfigError(
                 f"The organization key was not found at {path}. Use --organization-key to specify the key"
                 " file, `-` for standard input, or a pkcs11: or command: key address."
             )
-        identity = load_signing_identity(
+        return load_signing_identity(
             path, self.read_config().member, coalition=coalition, passphrase=self.passphrase
         )
-        return _vary_salts(identity)
 
     def format_key_option(self) -> str:
         """Return the option to append to a suggested command if the node directory has no organization key."""

@@ -43,10 +43,10 @@ class AttemptIndex:
         # The version may be older than 0.9.0, or a restore may have lost its attempt.
         return "failed" if load_intent_state(core, intent).is_send_refused else "unconfirmed"
 
-    def name_recipient(self, name: str, directory: str, declared: str = "") -> RecipientName:
+    def name_recipient(self, asset: str, name: str, directory: str, declared: str = "") -> RecipientName:
         """Name a version's recipient. `name` is the result of `identify_attempt`."""
         attempt = self._by_version.get(name)
-        return self._name_recipient(directory, attempt.recipient if attempt else "", declared)
+        return self._name_recipient(asset, directory, attempt.recipient if attempt else "", declared)
 
-    def _find_name(self, directory: str, key: str, declared: str) -> RecipientName:
-        return name_delivery_recipient(directory, self.recipients, key=key, declared=declared)
+    def _find_name(self, asset: str, directory: str, key: str, declared: str) -> RecipientName:
+        return name_delivery_recipient(asset, directory, self.recipients, key=key, declared=declared)

@@ -57,7 +57,7 @@ def collect_deliveries(
         if destination is None:
             continue
         declared = min(reader.read(core, row).contents.declared_recipients, default="")
-        recipient = attempts.name_recipient(attempt, get_directory(destination), declared).name
+        recipient = attempts.name_recipient(asset, attempt, get_directory(destination), declared).name
         if delivered_to is None:
             unconfirmed.append({"recipient": recipient, "to": destination, "at": at})
         elif recipient in deliveries:

@@ -197,7 +197,8 @@ def _apply_attempt(core: CoalitionCore, event: _Event, attempts: AttemptIndex) -
     ):
         return None
     declared = min(egress.disclosure.contents.declared_recipients, default="")
-    return egress._replace(recipient=attempts.name_recipient(event.attempt, egress.path.to, declared))
+    recipient = attempts.name_recipient(egress.path.asset, event.attempt, egress.path.to, declared)
+    return egress._replace(recipient=recipient)
 
 
 def _iter_row_batches(core: CoalitionCore, row_numbers: list[int]) -> Iterator[list[RecordRow]]:

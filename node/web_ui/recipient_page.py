@@ -76,7 +76,7 @@ def _get_recipient_key(index: AttemptIndex, attempt: Attempt) -> str:
     """Return the recipient that an attempt was meant for or, if it was sent without one, whose location it reached."""
     if attempt.recipient or attempt.status == "failed":
         return attempt.recipient
-    return index.name_recipient(attempt.version, get_directory(attempt.destination)).key
+    return index.name_recipient(attempt.asset, attempt.version, get_directory(attempt.destination)).key
 
 
 def _describe_contract(recipient: PublishedRecipient) -> dict[str, Any]:

@@ -14,9 +14,15 @@ from comity.attestation.authority.authoring import NO_SALT
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.recipient_schemas import RECIPIENTS_MAX, RecipientEntry
 from comity.node.core.core import CoalitionCore
+from comity.node.derived_state.assets import format_local_asset_name
 from comity.node.derived_state.export_attempts import list_attempts
 from comity.node.derived_state.locations import get_directory, is_within
-from comity.node.derived_state.recipients import get_feed_asset, get_latest_restore, list_recipient_rows
+from comity.node.derived_state.recipients import (
+    get_feed_asset,
+    get_latest_restore,
+    list_recipient_rows,
+    list_recipients,
+)
 from comity.node.messages.escaping import quote_for_shell
 from comity.node.store.state_rows import RecipientRow, SignedDetailsRow
 from comity.protocol.bodies.execution import Observation
@@ -38,6 +44,7 @@ def publish_recipients(core: CoalitionCore, recipients: Sequence[RecipientEntry]
     _require_separate(recipients)
     _require_not_shared(core, recipients)
     _require_same_parties(core, recipients)
+    _require_no_swapped_directory(core, recipients)
     core.require_can_sign()
 
     # Find the entries that differ from their latest revisions.
@@ -117,6 +124,25 @@ def _require_same_parties(core: CoalitionCore, recipients: Sequence[RecipientEnt
                 )
                 hint = f"Give {recipient.key} a directory of its own. If it is the same party, keep the key {key}."
                 raise RequestRefusedError("form_invalid", message, 422, hint)
+
+
+def _require_no_swapped_directory(core: CoalitionCore, recipients: Sequence[RecipientEntry]) -> None:
+    """Refuse a new location that has received only other exports, if the entry's own exports went elsewhere."""
+    published = {(each.entry.key, each.entry.to) for each in list_recipients(core)}
+    unnamed = [each for each in list_attempts(core) if not each.recipient and each.status != "failed"]
+    for recipient in recipients:
+        if (recipient.key, recipient.to) in published:
+            continue
+        own = {get_feed_asset(core, feed) for feed in recipient.files}
+        received = {each.asset for each in unnamed if is_within(each.destination, recipient.to)}
+        elsewhere = [each for each in unnamed if each.asset in own]
+        if received and elsewhere and received.isdisjoint(own):
+            message = (
+                f"The location of {recipient.key} has received only other exports, such as"
+                f" {format_local_asset_name(core, min(received))}, while its own went to"
+                f" {get_directory(elsewhere[-1].destination)}."
+            )
+            raise RequestRefusedError("form_invalid", message, 422, "Correct `to`, or use a new directory.")
 
 
 def _require_not_shared(core: CoalitionCore, recipients: Sequence[RecipientEntry]) -> None:

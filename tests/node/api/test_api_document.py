@@ -69,7 +69,7 @@ NEVER_SUCCESSFUL = {
         "list-exemptions",
         "list-refreshes",
         "send-checks",
-        "attempt-failures",
+        "export-predictions",
         "values",
         "challenges",
         "evidence",

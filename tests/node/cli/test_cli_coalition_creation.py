@@ -207,7 +207,7 @@ def test_draft_is_linted_against_taxonomy_and_classification(
         node_dirs[NORTH].path,
     )
     output = run_comity(*arguments, "--out", temp_dir / "next.toml", "--json").json
-    findings = [warning for warning in output["warnings"] if isinstance(warning, dict)]
+    findings = [warning for warning in output["warnings"] if warning["code"] != "protection_lost"]
     assert ["released" in finding["message"] for finding in findings] == [True]
     assert "warning: " in run_comity(*arguments, "--out", temp_dir / "again.toml").output
 

@@ -170,7 +170,7 @@ def test_unconfirmed_key_address_in_node_directory_is_not_executed(
         create_signing_context(home).load_organization_identity(None, None)
 
 
-def test_each_command_signs_its_own_record_and_replaces_a_lost_salt_secret(tmp_path: Path) -> None:
+def test_record_id_is_deterministic_until_salt_secret_is_lost(tmp_path: Path) -> None:
     home = create_member(
         tmp_path, "north.example", organization_key=make_key_service(tmp_path / "service").address
     )
@@ -182,7 +182,6 @@ def test_each_command_signs_its_own_record_and_replaces_a_lost_salt_secret(tmp_p
         ).id
 
     first = sign_record(home)
-    assert sign_record(home) != first
+    assert sign_record(home) == first
     home.salt_secret.unlink()
-    assert sign_record(home) != first
-    assert home.salt_secret.exists()
+    assert first != sign_record(home) == sign_record(home)

@@ -200,6 +200,24 @@ def test_key_or_directory_that_got_files_never_passes_to_another_party(shop):
     publish(shop, renamed.replace("out/rxco", "out/other") + FIT, "--accept-loss")
 
 
+def test_entry_claims_neither_the_directory_nor_the_files_of_another_job(shop):
+    start_project(shop, {"rx": PLAIN, "fit": PLAIN, "new": PLAIN})
+    for export, key in (("rx", "rxco"), ("fit", "fitco")):
+        Path(f"out/{key}").mkdir(parents=True)
+        assert not send(shop, export, f"out/{key}/a.csv")
+    publish(shop, build_entry("fitco", "fit", to="out/rxco"), "--accept-loss", status=2)
+
+    publish(shop, FIT + build_entry("newco", "new", to="out/rxco"), "--accept-loss")
+    names = [
+        shop.node.comity("uses", f"exports/{export}")["deliveries"][0]["recipient"]
+        for export in ("rx", "fit")
+    ]
+    assert names == [f"{Path('out/rxco').resolve()}/", "Fitco Inc."]
+    shop.node.comity("audit", "--out", "report")
+    page = Path("report/report.html").read_text()
+    assert all(f"<td>{name}</td>" in page for name in names)
+
+
 def test_unpublished_end_or_removal_stops_the_feed(shop):
     start_project(shop, {"rx": PLAIN, "fit": PLAIN}, RX + FIT)
     for text in (
