@@ -86,6 +86,8 @@ def test_valid_node_directory_has_no_errors(home: NodeDirectory) -> None:
     )
     assert get_only_finding(findings, "certificate").verdict == "ok"
     assert {finding.check for finding in findings if finding.verdict == "not tried"} == {
+        "feeds",
+        "uploads",
         "export_writers",
         "shares",
         "epoch",

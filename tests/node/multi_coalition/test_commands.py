@@ -64,7 +64,7 @@ def test_list_commands_cover_all_coalitions_by_default(study_harness: StudyHarne
         "--accept-loss",
     )
     assert any(
-        warning.endswith(f"sizes: {NORTH}/secret_patients.")
+        warning["message"].endswith(f"sizes: {NORTH}/secret_patients.")
         for warning in north.comity(*arguments)["warnings"]
     )
 

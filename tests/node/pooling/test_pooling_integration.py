@@ -92,12 +92,12 @@ def test_site_policy_and_filter_lists_apply_to_pooled_queries(tmp_path):
         assert institute.comity("pool", PATIENTS, status=EXIT_DEFERRED)["sites"] == {NORTH: "waits"}
 
         numbered = tmp_path / "numbered.csv"
-        for listed, width, status in (("11", 6, 1), ("000011", 1, 1), ("000011", 6, 0)):
+        for listed, width, status in (("111", 6, 1), ("000111", 1, 1), ("000111", 6, 0)):
             ids = pd.DataFrame({"patient_id": [listed, *(f"zq-east-{number}" for number in range(30))]})
             run_source_step(
                 comity.Asset("withdrawals", subject="patient_id"), ids, home=north.home, store=tmp_path
             )
-            build_visits_table(east=10).assign(patient_id=[f"{n:0{width}}" for n in range(20)]).to_csv(
+            build_visits_table(east=10).assign(patient_id=[f"{n:0{width}}" for n in range(100, 120)]).to_csv(
                 numbered
             )
             output = north.run_for_output(

@@ -121,8 +121,22 @@ class Warehouse:
         )
         plan.models["model.a.a"] = build_permitted_output("north/a", [], [])
         enforcer = PermitEnforcer(plan)
-        graph = {"nodes": {node.unique_id: {"resource_type": "model", "name": "b"}}, "sources": {}}
-        enforcer.check_selection(SimpleNamespace(nodes={}, sources={}, flat_graph=graph), {})
+        described = {
+            "unique_id": node.unique_id,
+            "resource_type": "model",
+            "name": "b",
+            "alias": "b",
+            "raw_code": sql,
+            "config": {"materialized": config.materialized},
+            "depends_on": {"nodes": [], "macros": []},
+        }
+        graph = {
+            "nodes": {node.unique_id: described},
+            "sources": {},
+        }
+        metadata = SimpleNamespace(adapter_type="duckdb", project_name="a")
+        manifest = SimpleNamespace(nodes={}, sources={}, macros={}, metadata=metadata, flat_graph=graph)
+        enforcer.check_selection(manifest, {})
         enforcer._states["model.a.a"].withheld.columns.update(withheld_above.split())
         self.enforcer, self.model = enforcer, DbtModel(adapter, node, context)
         enforcer.on_before_build(self.model)
