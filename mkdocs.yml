@@ -50,6 +50,8 @@ nav:
       - Any command: exec.md
       - Export a table: exporter.md
       - Recipients and feeds: recipients.md
+      - File layouts: file-layouts.md
+      - Encrypt files with OpenPGP: encryption.md
   - Write rules:
       - Exports and allowlists: exports.md
       - Masking and row filters: masking.md

@@ -30,7 +30,7 @@ import comity
 from comity.dagster_bridge import govern
 from fidelity.conversions import CONVERSIONS, Effect
 from fidelity.engines import compare_in_engine, load_table
-from fidelity.export_values import read_delivered_file
+from fidelity.export_values import LAYOUTS, read_delivered_file
 from fidelity.exports import EXPORT_RESTRICTIONS, FORMATS, SOURCES, Exporter, run_export_site
 from fidelity.frames import CLASSES, convert_from_arrow, convert_to_arrow
 from fidelity.scenarios import STORES, Comparison, Scenario
@@ -173,10 +173,11 @@ def require_no_problems(problems) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("source", map(mark_source, SOURCES))
 def test_export_command_delivers_allowed_data_unchanged(exporter, thorough, source):
-    cases = list(itertools.product(EXPORT_RESTRICTIONS, FORMATS))
+    formats = [*FORMATS, *LAYOUTS]
+    cases = list(itertools.product(EXPORT_RESTRICTIONS, formats))
     if not thorough:
         # Each format is tried without restrictions, and the sources take turns through the other cases.
-        cases = cases[: len(FORMATS)] + cases[len(FORMATS) + SOURCES.index(source) :: len(SOURCES)]
+        cases = cases[: len(formats)] + cases[len(formats) + SOURCES.index(source) :: len(SOURCES)]
     problems = []
     for restriction, file_format in cases:
         problems += exporter.find_differences(source, file_format, restriction)

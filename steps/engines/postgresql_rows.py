@@ -22,6 +22,7 @@ from comity.steps.engines.postgresql_values import parse_values
 from comity.steps.tables.arrow import pa, pc
 from comity.steps.tables.duckdb_types import TYPE_MARKERS_KEY
 from comity.steps.tables.formats import build_unwritable_error
+from comity.steps.tables.stable_types import UNCONSTRAINED_DECIMAL, with_stable_types
 
 _FIXED_TYPES: Final = {
     "boolean": pa.bool_(),
@@ -98,6 +99,7 @@ def open_postgresql_reader(engine: Engine, rows: str, columns: Sequence[Declared
         and not re.fullmatch(r"jsonb?(\[])?", column.type_name)
     }
     schema = empty.schema.with_metadata({TYPE_MARKERS_KEY: json.dumps(markers)} if markers else {})
+    schema = with_stable_types(schema, _list_stable_types(columns, plans))
     for position, column in enumerate(columns):
         if column.type_name == "numeric" and schema.types[position] == pa.string():
             schema = schema.set(position, schema.field(position).with_metadata(NUMBERS_AS_TEXT))
@@ -106,6 +108,30 @@ def open_postgresql_reader(engine: Engine, rows: str, columns: Sequence[Declared
     chunks = _iter_chunks(engine, f"select row({cells})::text from {rows} comity_rows")
     batches = (_parse_columns(plans, _split_cells(chunk, len(plans))) for chunk in chunks)
     return pa.RecordBatchReader.from_batches(schema, batches)
+
+
+def _list_stable_types(columns: Sequence[DeclaredColumn], plans: Sequence[_ColumnPlan]) -> dict[str, Any]:
+    """Return a type that doesn't depend on the values, for each column that was profiled to choose its type."""
+    types: dict[str, Any] = {}
+    for column, plan in zip(columns, plans, strict=True):
+        item_name = column.type_name.removesuffix("[]")
+        if item_name == "numeric":
+            kind = _find_declared_decimal(column) or UNCONSTRAINED_DECIMAL
+        elif item_name in _PROFILES:
+            kind = _FIXED_TYPES[item_name]
+        else:
+            continue
+        for _ in range(max(plan.dimensions, 1) if item_name != column.type_name else 0):
+            kind = pa.list_(kind)
+        types[column.name] = kind
+    return types
+
+
+def _find_declared_decimal(column: DeclaredColumn) -> Any:
+    """Return the Arrow type of a constrained `numeric`, or `None` if there is no such type."""
+    if column.precision and 0 <= (column.scale or 0) <= column.precision <= DECIMAL_DIGITS_MAX:
+        return pa.decimal128(column.precision, column.scale or 0)
+    return None
 
 
 def _plan_columns(engine: Engine, rows: str, columns: Sequence[DeclaredColumn]) -> list[_ColumnPlan]:
@@ -172,8 +198,8 @@ def _choose_type(engine: Engine, column: DeclaredColumn, profile: Sequence[int])
     if column.type_name == "numeric":
         _, whole_digits, scale = profile
         precision = max(whole_digits + scale, 1)
-        if column.precision and 0 <= (column.scale or 0) <= column.precision <= DECIMAL_DIGITS_MAX:
-            return pa.decimal128(column.precision, column.scale or 0)
+        if (declared := _find_declared_decimal(column)) is not None:
+            return declared
         return pa.decimal128(precision, scale) if precision <= DECIMAL_DIGITS_MAX else pa.string()
     if column.type_name == "timestamp with time zone":
         return pa.timestamp("us", _find_session_time_zone(engine))
@@ -189,6 +215,9 @@ def _find_session_time_zone(engine: Engine) -> str:
     (name,) = engine.fetch_first_column("show timezone")
     if offset := re.match(r"<([+-]\d\d)(:\d\d)?>", name):
         return offset[1] + (offset[2] or ":00")
+    # Python also accepts these files in the time zone directory, but other libraries accept only IANA names.
+    if re.match(r"(?i)(localtime|posixrules|factory)$|(posix|right)/", name):
+        return "UTC"
     try:
         return zoneinfo.ZoneInfo(name).key
     except (zoneinfo.ZoneInfoNotFoundError, ValueError):

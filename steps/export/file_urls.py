@@ -34,6 +34,8 @@ _URL: Final = re.compile(
 """Matches a URL without a query string or a glob. The path can't contain `@` after a user or a port,
 because it could then be the rest of a password that contains a slash.
 """
+_RESERVED_IN_KEY: Final = re.compile(r"\w+://(?:[\w.-]+@)?[\w.-]+(?::\d+)?/(?!.*@)[^?#*\[]*([?#*\[])")
+"""Matches a URL up to a character that its path can't contain, unless that character may be part of a password."""
 _INVALID_PATH: Final = re.compile(r"[*?\[]|/$|^[^/]*(@[^/]*:|:.*@)|:[^/]*@")
 """Matches a glob, a directory, a mistyped URL with a password, or an scp address such as `user@host:a.csv`."""
 _SECRET_NAME: Final = re.compile(r"pass|secret|token|key(_id)?$|credential|connection_string", re.IGNORECASE)
@@ -41,7 +43,7 @@ _SECRET_NAME: Final = re.compile(r"pass|secret|token|key(_id)?$|credential|conne
 
 @dataclass(frozen=True, slots=True)
 class FileUrl:
-    """A Parquet or CSV file, at a local path or on a server.
+    """A file at a local path or on a server.
 
     Attributes:
         scheme: `s3`, `sftp`, `gs`, `az`, or an empty string for a local file.
@@ -70,8 +72,8 @@ class FileUrl:
                 "A file's path or URL can't contain control characters, or be chained with `::`."
             )
         url = _parse_url(text) if is_url else _parse_path(text)
-        if not url.path.lower().endswith((".csv", ".csv.gz", ".parquet")):
-            raise ConfigError(f"The name of {url.display} must end in .csv, .csv.gz, or .parquet.")
+        if text.rpartition("/")[2] in ("", ".", "..", "~"):
+            raise ConfigError(f"{url.display} is a directory. Add the file's name.")
         return url
 
     @property
@@ -96,7 +98,7 @@ class FileUrl:
 
     @property
     def is_gzipped(self) -> bool:
-        return self.path.lower().endswith(".csv.gz")
+        return self.path.lower().endswith(".gz")
 
     @property
     def local_path(self) -> Path | None:
@@ -172,6 +174,11 @@ def _parse_path(text: str) -> FileUrl:
 
 
 def _parse_url(text: str) -> FileUrl:
+    if reserved := _RESERVED_IN_KEY.match(text):
+        raise ConfigError(
+            f"A file's URL can't contain `{reserved[1]}`, which drivers read as a wildcard, a query string, or a"
+            " fragment. Use a name without that character."
+        )
     parts = _URL.fullmatch(text)
     scheme = parts["scheme"].lower() if parts else ""
     scheme = _SCHEME_ALIASES.get(scheme, scheme)

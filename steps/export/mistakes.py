@@ -10,6 +10,7 @@ from itertools import chain, product
 from typing import Any, Final
 
 from comity.node.client import PermittedOutput
+from comity.node.client.file_layout import FileLayout
 from comity.node.client.step_schemas import ColumnAnnotationSpec
 from comity.protocol.decision_inputs.column_classes import filter_listed_columns
 from comity.protocol.decision_inputs.setting_names import get_setting_name
@@ -24,6 +25,7 @@ from comity.steps.enforcement.restriction import iter_nested_columns
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.tables.arrow import Table, pa, pc
 from comity.steps.tables.formats import build_unwritable_error
+from comity.steps.tables.layout_writer import find_layout_source
 from comity.steps.tables.pandas_types import STRING_TYPES, decode_dictionary
 
 DISTINCT_VALUES_MIN: Final = 3
@@ -179,9 +181,10 @@ def require_csv_types(schema: Any, permitted: PermittedOutput) -> None:
         ) or pa.types.is_fixed_size_binary(kind)
         if name not in replaced and (is_binary or pa.types.is_nested(kind)):
             raise build_unwritable_error(
-                "export_not_sendable",
+                "column_not_writable",
                 f"Column {name!r} has the type {kind}, which CSV can't represent. Export a Parquet file, or"
                 " convert the column to text in the source.",
+                column=name,
             )
 
 
@@ -200,4 +203,35 @@ def require_allowlisted_columns(names: list[str], permitted: PermittedOutput) ->
             "export_not_sendable",
             f"The source lacks these allowlisted columns, so the file would too: {format_column_names(missing)}."
             " To send the file without them, add `--allow-missing-columns`.",
+        )
+
+
+def require_layout_columns(
+    layout: FileLayout, names: list[str], permitted: PermittedOutput, *, allows_missing: bool
+) -> None:
+    """Refuse a layout that lists other columns than the permitted ones, which the record will list."""
+    if not layout.columns:
+        return
+    allowed = permitted.filter_allowed_columns(names)
+    sources: set[str | None] = set()
+    for entry in layout.columns:
+        source = find_layout_source(entry, allowed)
+        sources.add(source)
+        if source is not None:
+            continue
+        if not permitted.filter_allowed_columns([entry.column]):
+            problem = "which the policy doesn't allow. Remove it from the layout, or add it to `keep`"
+        elif find_matching_columns(names, entry.column):
+            problem = "which matches several columns. Spell it as the source does"
+        elif not allows_missing:
+            problem = "which the source lacks. To leave its place empty, add `--allow-missing-columns`"
+        else:
+            continue
+        text = f"The layout lists the column {entry.column!r}, {problem}."
+        raise build_unwritable_error("export_not_sendable", text)
+    if unlisted := [name for name in allowed if name not in sources]:
+        raise build_unwritable_error(
+            "export_not_sendable",
+            f"The layout has no place for these allowlisted columns: {format_column_names(unlisted)}. Add them to"
+            " the layout's columns, or remove them from `keep`.",
         )

@@ -2,56 +2,44 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final, cast
+from typing import Any, cast
 
 from comity.node.client import CodedReason
 from comity.node.client.export_schemas import REVIEW_COMMAND, ExportTerms
+from comity.node.client.file_layout import FileLayout
 from comity.node.client.step_schemas import PermittedOutput
 from comity.protocol.serialization.name_escaping import quote_asset_for_shell
+from comity.steps.enforcement.column_names import find_replaced_columns
 from comity.steps.enforcement.export_checks import format_column_names
 from comity.steps.enforcement.written_csv import require_no_merged_columns
 from comity.steps.export import mistakes
+from comity.steps.export.layout_storage import ExportWriter, TemporaryStore
+from comity.steps.export.needed_columns import SAMPLE_ROWS, open_source_rows
+from comity.steps.export.source import Source
 from comity.steps.lifecycle.errors import WriteRefused
 from comity.steps.lifecycle.exports import report_table_columns
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.lifecycle.versions import NewVersion
 from comity.steps.python_api.assets import Asset
 from comity.steps.python_api.locations import StoreLocation
-from comity.steps.storage.disk.asset_folder import AssetFolder
-from comity.steps.storage.files.named_file import NamedFileStore, NamedTableStorage
-from comity.steps.storage.files.storage import FilesStorage
-from comity.steps.storage.interfaces import AssetPartition
 from comity.steps.tables.arrow import Table
+from comity.steps.tables.batches import BatchedTable
 from comity.steps.tables.column_values import tee_first_batches
 from comity.steps.tables.formats import FileFormat
 from comity.steps.tables.table_inspection import find_column_names
-
-SAMPLE_ROWS: Final = 100_000
-"""The number of rows that are profiled, and searched for copies of protected columns."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class _TemporaryStorage(NamedTableStorage):
-    def get_dataset_location(self, slot: AssetPartition) -> None:
-        """Return nothing, because the file is deleted when the command exits."""
-        del slot
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class _TemporaryStore(NamedFileStore):
-    @property
-    def primary_storage(self) -> FilesStorage:
-        asset_folder = AssetFolder(Path(self.base), shared=False, versions=0)
-        return _TemporaryStorage(asset_folder, self.file_format, name=self.name)
 
 
 class StagedLocation(StoreLocation):
     """A file in a temporary directory, which is written only as a recorded production version."""
 
-    def __init__(self, asset: Asset, folder: Path, file_format: FileFormat) -> None:
-        store = _TemporaryStore(folder, name=f"table.{file_format}", format=file_format, versions=0)
+    def __init__(
+        self, asset: Asset, folder: Path, file_format: FileFormat, writer: ExportWriter | None = None
+    ) -> None:
+        store = TemporaryStore(
+            folder, name=f"table.{file_format}", format=file_format, versions=0, writer=writer
+        )
         super().__init__(asset, store)
         self.file = store.file
         self.digest = ""
@@ -73,6 +61,11 @@ class StagedLocation(StoreLocation):
             )
         super().require_writable(lifecycle)
 
+    def open_source(self, source: Source, *, is_recorded: bool) -> Any:
+        """Return an Arrow batch reader over the source's rows. Call this after `require_writable`."""
+        del is_recorded
+        return source.open_reader()
+
     def commit(self, lifecycle: StepLifecycle) -> NewVersion | None:
         version = super().commit(lifecycle)
         if version is None or version.measured is None or version.state != "promoted":
@@ -89,11 +82,23 @@ class ExportLocation(StagedLocation):
     """The staged file of an export, which must be closed, and must need neither sealing nor a review of the result."""
 
     def __init__(
-        self, asset: Asset, folder: Path, file_format: FileFormat, expected: mistakes.Expectations
+        self,
+        asset: Asset,
+        folder: Path,
+        file_format: FileFormat,
+        expected: mistakes.Expectations,
+        layout: FileLayout | None = None,
     ) -> None:
-        super().__init__(asset, folder, file_format)
+        self._writer = ExportWriter(layout or FileLayout(separator=","))
+        super().__init__(asset, folder, file_format, self._writer)
         self._file_format = file_format
         self._expected = expected
+        self._permitted: PermittedOutput | None = None
+        self._sample: Table | None = None
+
+    def count_writable_rows(self, table: BatchedTable) -> int:
+        """Format and count a dry run's permitted rows, to raise the errors that writing them would."""
+        return self._writer.count_writable_rows(table, self._file_format)
 
     def require_writable(self, lifecycle: StepLifecycle) -> None:
         super().require_writable(lifecycle)
@@ -112,7 +117,20 @@ class ExportLocation(StagedLocation):
                 "its policy requires an approval of each result (`each_version`), and the file is sent as soon as"
                 " it is recorded. Require an approval of the step instead",
             )
-        self.allowlist = lifecycle.require_permitted_output(self.name, "").columns
+        permitted = lifecycle.require_permitted_output(self.name, "")
+        if not self._writer.layout.is_default and permitted.asset in lifecycle.response.shared:
+            raise self._refuse(
+                lifecycle,
+                "it is also shared with a partner, whose node can read only the default layout. Remove the layout",
+            )
+        self.allowlist = permitted.columns
+        self._permitted = permitted
+
+    def open_source(self, source: Source, *, is_recorded: bool) -> Any:
+        assert self._permitted is not None  # noqa: S101  # the step has a permit
+        rows = open_source_rows(source, self._permitted, is_recorded=is_recorded)
+        self._sample = rows.sample
+        return rows.reader
 
     def write(self, lifecycle: StepLifecycle, table: object) -> None:
         super().write(lifecycle, self.check_source(lifecycle, table))
@@ -134,7 +152,11 @@ class ExportLocation(StagedLocation):
 
     def _inspect_source(self, lifecycle: StepLifecycle, table: object) -> object:
         """Check the first rows, which the step would otherwise load with all others, and return the rows to write."""
-        first, reader = cast("tuple[Table, Any]", tee_first_batches(table))
+        first = self._sample
+        reader = table
+        self._sample = None
+        if first is None:
+            first, reader = cast("tuple[Table, Any]", tee_first_batches(table))
         sample = first.slice(0, SAMPLE_ROWS)
         # A copied column needs a second decision, which a dry run can't request.
         if lifecycle.response.intent:
@@ -156,6 +178,13 @@ class ExportLocation(StagedLocation):
             mistakes.require_csv_types(sample.schema, permitted)
         if not self._expected.allows_missing_columns:
             mistakes.require_allowlisted_columns(sample.column_names, permitted)
+        mistakes.require_layout_columns(
+            self._writer.layout,
+            sample.column_names,
+            permitted,
+            allows_missing=self._expected.allows_missing_columns,
+        )
+        self._writer.note_source(sample.schema, find_replaced_columns(sample.column_names, permitted))
         return reader
 
 

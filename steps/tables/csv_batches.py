@@ -39,7 +39,7 @@ def write_large_csv(table: BatchedTable, file: BinaryIO) -> None:
     rows = max(1, _PANDAS_CHUNK_CELLS // len(schema)) if has_durations else EVEN_BATCH_ROWS
     batches = iter_even_batches(table.tables, rows)
     parts: Iterator[bytes]
-    if _has_raw_cells(table):
+    if has_raw_cells(table):
         parts = (serialize_table(batch.replace_schema_metadata(schema.metadata), "csv") for batch in batches)
     else:
         parts = _iter_typed_parts(schema, batches)
@@ -49,7 +49,8 @@ def write_large_csv(table: BatchedTable, file: BinaryIO) -> None:
         file.write(part[start:])
 
 
-def _has_raw_cells(table: BatchedTable) -> bool:
+def has_raw_cells(table: BatchedTable) -> bool:
+    """Check whether a table's strings are the cells of a CSV file, which may represent any type."""
     try:
         csv_cells.get_quoted_columns(table)
     except (KeyError, TypeError):
@@ -92,19 +93,19 @@ def _quote_first_value(batches: Iterable[Table], position: int) -> Iterator[Tabl
 
 @redact_errors
 def _format_batch(batch: Table) -> Table:
-    cells = [_format_column(batch, name).cast(pa.large_string()) for name in batch.column_names]
+    cells = [format_column(batch, name).cast(pa.large_string()) for name in batch.column_names]
     return pa.table(cells, names=batch.column_names)
 
 
-def _format_column(batch: Table, name: str) -> Any:
+def format_column(batch: Table, name: str) -> Any:
     """Return a column as CSV cells. Common types are formatted by Arrow, which is several times as fast as pandas."""
     column = batch.column(name)
     kind = column.type.value_type if pa.types.is_dictionary(column.type) else column.type
     if kind in STRING_TYPES:
         texts = decode_dictionary(column).combine_chunks().cast(pa.large_string())
-        return _quote_texts(texts)
+        return quote_texts(texts)
     if pa.types.is_decimal(kind):
-        return decode_dictionary(column)
+        return csv_cells.format_decimals(decode_dictionary(column))
     if pa.types.is_timestamp(kind) or pa.types.is_date(kind):
         # `serialize_table` raises the error that names the column.
         with suppress(OverflowError):
@@ -122,7 +123,7 @@ def _format_column(batch: Table, name: str) -> Any:
     return pc.utf8_trim(cells, '"') if pa.types.is_temporal(kind) else cells
 
 
-def _quote_texts(texts: Any) -> Any:
+def quote_texts(texts: Any) -> Any:
     _, offsets, data = texts.buffers()
     start, end = np.frombuffer(offsets, "int64")[[texts.offset, texts.offset + len(texts)]]
     if b'"' in bytes((data or b"")[int(start) : int(end)]):

@@ -146,7 +146,7 @@ def _restore_inner_quotes(cells: Any) -> Any:
     if not has_regex_match(cells, '"""'):
         return cells
     inner = pc.replace_substring(pc.utf8_slice_codeunits(cells, 1, -1), '"""', '""')
-    quoted = _join_elementwise('"', inner, '"', separator="")
+    quoted = join_elementwise('"', inner, '"', separator="")
     return pc.if_else(pc.starts_with(cells, '"'), quoted, pc.replace_substring(cells, '"""', '"'))
 
 
@@ -533,7 +533,7 @@ def quote_cells(column: Any, *, is_quoted: Any = False) -> Any:
     """Return a column as CSV cells, in quotes where needed or where `is_quoted`, a Boolean or a mask, is true."""
     texts = column.cast(pa.large_string())
     mask = pc.or_(pc.match_substring_regex(texts, _NEEDS_QUOTES.pattern), is_quoted)
-    return pc.if_else(mask, _quote_all_cells(texts), texts) if pc.any(mask).as_py() else texts
+    return pc.if_else(mask, quote_all_cells(texts), texts) if pc.any(mask).as_py() else texts
 
 
 def parse_iso_datetimes(column: Any) -> Any:
@@ -574,10 +574,10 @@ def join_into_csv(
     columns = [column.cast(pa.large_string()).fill_null("") for column in cells]
     if len(columns) == 1:
         is_whitespace = pc.match_substring_regex(columns[0], r"^[ \t]+$")
-        texts = pc.if_else(is_whitespace, _quote_all_cells(columns[0]), columns[0])
+        texts = pc.if_else(is_whitespace, quote_all_cells(columns[0]), columns[0])
         columns = [pc.if_else(pc.equal(texts, ""), blank_line, texts)]
     for batch in pa.table(columns, names=header).to_batches(_JOIN_ROWS):
-        lines = _join_elementwise(_join_elementwise(*batch.columns, separator=","), "", separator=line_ending)
+        lines = join_elementwise(join_elementwise(*batch.columns, separator=","), "", separator=line_ending)
         if len(lines):
             _, ends, data = lines.buffers()
             parts.append(memoryview(data)[: int(np.frombuffer(ends, dtype="<i8")[len(lines)])])
@@ -599,21 +599,36 @@ def _format_cells(column: Any, texts: Any) -> Any:
     column = decode_dictionary(column)
     kind = column.type
     if kind in STRING_TYPES:
-        return _quote_all_cells(column)
+        return quote_all_cells(column)
     if kind == pa.time64("ns"):
         # Python's times, which pandas formats, have only microseconds.
         return column.cast(pa.string())
     if pa.types.is_date(kind) or pa.types.is_timestamp(kind):
         return format_dates(column)
     if pa.types.is_decimal(kind):
-        return column.cast(pa.string())
+        return format_decimals(column)
     if pa.types.is_interval(kind) and column.null_count < len(column):
         raise TypeError("calendar intervals have no CSV format")
     if pa.types.is_floating(kind):
         return pc.if_else(pc.is_nan(column.cast(pa.float64())), _NAN_STRINGS[0], texts)
     if _is_temporal_or_decimal(kind) or pa.types.is_primitive(kind) or pa.types.is_null(kind):
         return texts
-    return _quote_all_cells(pc.if_else(column.is_valid(), texts, None))
+    return quote_all_cells(pc.if_else(column.is_valid(), texts, None))
+
+
+def format_decimals(column: Any) -> Any:
+    """Format decimals, or numbers as text, without an exponent. Arrow alone would write a zero as `0E-8`."""
+    texts = column.cast(pa.large_string())
+    if isinstance(texts, pa.ChunkedArray):
+        texts = texts.combine_chunks()
+    has_exponent = pc.or_(pc.match_substring(texts, "E"), pc.match_substring(texts, "e")).fill_null(
+        fill_value=False
+    )
+    if not pc.any(has_exponent).as_py():
+        return texts
+    encoded = texts.filter(has_exponent).dictionary_encode()
+    plain = pa.array([f"{Decimal(text):f}" for text in encoded.dictionary.to_pylist()], texts.type)
+    return pc.replace_with_mask(texts, has_exponent, plain.take(encoded.indices))
 
 
 def format_dates(column: Any) -> Any:
@@ -640,12 +655,12 @@ def format_dates(column: Any) -> Any:
     return pc.replace_substring_regex(texts, _ZONE, r"\1:\2")
 
 
-def _quote_all_cells(texts: Any) -> Any:
+def quote_all_cells(texts: Any) -> Any:
     doubled = pc.replace_substring(texts.cast(pa.large_string()), '"', '""')
-    return _join_elementwise('"', doubled, '"', separator="")
+    return join_elementwise('"', doubled, '"', separator="")
 
 
-def _join_elementwise(*parts: Any, separator: str) -> Any:
+def join_elementwise(*parts: Any, separator: str) -> Any:
     """Concatenate string arrays and scalar strings row by row, with `separator` between them."""
     large = pa.large_string()
     arrays = [pa.scalar(part, large) if isinstance(part, str) else part.cast(large) for part in parts]
@@ -717,6 +732,6 @@ def _try_parse_temporal(texts: Any) -> Any:
             return texts.cast(kind)
     for unit in ("us", "ns"):
         with contextlib.suppress(pa.ArrowInvalid):
-            timestamps = _join_elementwise("1970-01-01", texts, separator=" ").cast(pa.timestamp(unit))
+            timestamps = join_elementwise("1970-01-01", texts, separator=" ").cast(pa.timestamp(unit))
             return timestamps.cast(pa.time64(unit))
     return None

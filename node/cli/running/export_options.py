@@ -16,7 +16,15 @@ _FROM_HELP: Final = (
     "A .csv or .parquet file (path or URL), or, with --table, a postgresql:// or snowflake:// URL or a"
     " DuckDB file. Snowflake is experimental."
 )
-_TO_HELP: Final = "A .csv, .csv.gz, or .parquet file: a path, or an s3://, gs://, az://, or sftp:// URL."
+_TO_HELP: Final = (
+    "A file's path, or its s3://, gs://, az://, or sftp:// URL. The file is delimited text, unless its name ends in"
+    " .parquet. A name that ends in .gz is compressed."
+)
+_LAYOUT_HELP: Final = (
+    "A setting of the file to write, such as separator='|' or quoting=all. Can be repeated. See"
+    " docs/file-layouts.md."
+)
+_COLUMN_HELP: Final = "A column of the file, and its name in the header. Pass it for every column, in order."
 _BUNDLE_HELP: Final = "Write a bundle for the recipient. It reveals your policy and upstream asset names."
 _WAIT_HELP: Final = "Maximum time to wait for an approval or a quorum."
 _LIST_HELP: Final = (
@@ -27,6 +35,10 @@ _ID_COLUMN_HELP: Final = "The column that contains a list's IDs. Pass it once, o
 _LIST_CSV_HELP: Final = "Like --{}, for CSV lists. Pass it once, once for each --list, or as ASSET=VALUE."
 _ROW_SECURITY_HELP: Final = (
     "Export the rows that the login can see, although row-level security applies to --table."
+)
+_DIRECT_UPLOAD_HELP: Final = (
+    "Write the final name directly on an SFTP server, without a temporary name and a rename. Use it if the server"
+    " collects each upload or forbids renames. A failed upload can leave a partial file."
 )
 _RECIPIENT_HELP: Final = "Send the files of a recipient that recipients.toml has published. Can be repeated."
 _DATE_HELP: Final = (
@@ -65,6 +77,10 @@ AllowMissingColumns = Annotated[
 AllowEmpty = Annotated[
     bool, declare_flag("--allow-empty", "Send a file without rows even if the last delivery had rows.")
 ]
+DirectUpload = Annotated[bool, declare_flag("--direct-upload", _DIRECT_UPLOAD_HELP)]
+
+Layout = Annotated[list[str] | None, declare_option("KEY=VALUE", _LAYOUT_HELP, "--layout")]
+Columns = Annotated[list[str] | None, declare_option("COLUMN[=NAME]", _COLUMN_HELP, "--column")]
 
 Separator = Annotated[str, declare_option("CHAR", "A CSV source's delimiter. Detected by default.")]
 Encoding = Annotated[str, declare_option("NAME", "A CSV source's encoding, if it is not UTF-8.")]

@@ -48,7 +48,7 @@ def test_url_is_normalized_without_its_password(text, display):
         f"sftp://ann:{SECRET}/x@vendor.example/a.csv",
         f"sftp://ann:123/{SECRET}@vendor.example/a.csv",
         f"sftp://ann:x@y/{SECRET}@vendor.example/a.csv",
-        f"sftp://ann:{SECRET}@vendor.example/a.txt",
+        f"sftp://ann:{SECRET}@vendor.example/in/",
         f"sftp:/ann:{SECRET}@vendor.example/a.csv",
         f"ann:{SECRET}@vendor.example/a.csv",
         f"simplecache::sftp://ann:{SECRET}@vendor.example/a.csv",
@@ -58,7 +58,7 @@ def test_url_is_normalized_without_its_password(text, display):
         "s3://outbound/*.csv",
         "s3://a.csv",
         "part-*.csv",
-        "a.parquet.gz",
+        "s3://outbound/folder/",
         "a.csv/",
         "a\n.csv",
         "",
@@ -155,3 +155,11 @@ def test_azure_destination_has_the_account_that_the_driver_would_use(monkeypatch
     monkeypatch.setitem(fsspec.config.conf, "abfs", settings)
 
     assert FileUrl.parse("az://inbound/a.csv").display == f"az://inbound@{account}/a.csv"
+
+
+@pytest.mark.parametrize("character", "[#?*")
+def test_refused_key_is_reported_with_its_character(character):
+    with pytest.raises(ConfigError) as raised:
+        FileUrl.parse(f"s3://outbound/report{character}1.csv")
+
+    assert f"`{character}`" in str(raised.value)

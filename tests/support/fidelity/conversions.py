@@ -110,7 +110,8 @@ def list_refusable_exports(file_format: str) -> list[str]:
     """Return the columns in `export_columns` for which `comity export` may fail with an error that names them."""
     always = ["document", "record", "hours", "months"]
     if file_format == "parquet":
-        return always
+        # PostgreSQL has these values in columns whose type must be the same in every file.
+        return [*always, "longest", "numeric_nan", "midnight_text"]
     days = ["late_day", "latest_day", "bc_day", "infinite_day"]
     without_notation = ["raw", "bytes", "numbers", "grid", "tags", "vector", "stamps", "days"]
     return [*always, *days, *without_notation, "late_moment", "infinite_moment", "infinite_zoned", "midnight"]

@@ -78,8 +78,8 @@ _NUMBERS = {
         "decimal(38, 18)",
     ),
     "summed": Column(
-        pa.decimal128(33, 12),
-        _parse(Decimal, "123456789012345678901.5", "0.000000000001"),
+        pa.decimal128(38, 18),
+        _parse(Decimal, "12345678901234567890.5", "0.000000000001"),
         postgresql="numeric",
     ),
     "wide": Column(pa.decimal256(60, 5), _parse(Decimal, "1234567890" * 5 + ".00001")),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gzip
 import re
 import uuid
+from dataclasses import dataclass
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
@@ -18,8 +19,31 @@ from fidelity.export_columns import INFINITE_DAY, INFINITE_MOMENT
 
 _NANOSECONDS = {"s": 10**9, "ms": 10**6, "us": 1000, "ns": 1}
 _DAY = 86_400 * 10**9
-_CELL = re.compile(r'(?:"((?:[^"]|"")*)"|([^",\r\n]*))(,|\r?\n)')
 _MOMENT = re.compile(r"([+-]?\d{4,}-\d\d-\d\d)(?:[ T]([\d:.]+))?(?:Z|([+-])([\d:]+))?")
+
+
+@dataclass(frozen=True)
+class Layout:
+    """A file's layout. `settings` has the `--layout` values that a reader needn't know."""
+
+    separator: str = ","
+    encoding: str = "utf-8"
+    null: str = ""
+    settings: tuple[str, ...] = ()
+
+    def list_options(self, names: list[str]) -> list[str]:
+        """Return options that also reverse the columns, and rename them to uppercase."""
+        settings = [f"{key}={getattr(self, key)}" for key in ("separator", "encoding", "null")]
+        options = [f"--layout={setting}" for setting in (*settings, *self.settings)]
+        return options + [f"--column={name}={name.upper()}" for name in reversed(names)]
+
+
+LAYOUTS = {
+    "psv.gz": Layout("|", "utf-16", "<none>", ("quoting=all", "line_ending=crlf")),
+    # This separator also occurs in negative numbers and in dates.
+    "txt": Layout("-", settings=("quoting=minimal",)),
+}
+"""The custom layout for each suffix."""
 
 
 def read_delivered_file(path: Path) -> pa.Table:
@@ -27,23 +51,28 @@ def read_delivered_file(path: Path) -> pa.Table:
     if path.suffix == ".parquet":
         return pq.ParquetFile(path).read()
     data = path.read_bytes()
-    text = (gzip.decompress(data) if path.suffix == ".gz" else data).decode()
+    layout = LAYOUTS.get(path.name.partition(".")[2], Layout())
+    text = (gzip.decompress(data) if path.suffix == ".gz" else data).decode(layout.encoding)
+    separator = re.escape(layout.separator)
+    cell = re.compile(rf'(?:"((?:[^"]|"")*)"|([^"{separator}\r\n]*))({separator}|\r?\n)')
     rows: list[list[str | None]] = [[]]
     position = 0
     while position < len(text):
-        match = _CELL.match(text, position)
+        match = cell.match(text, position)
         assert match, f"{path.name} is malformed at {text[position : position + 40]!r}"
         quoted, plain, end = match.groups()
-        null = "NA" if len(rows) > 1 and len(rows[0]) == 1 else ""
+        null = "NA" if len(rows) > 1 and len(rows[0]) == 1 else layout.null
         rows[-1].append(None if plain == null else plain or (quoted or "").replace('""', '"'))
-        if end != ",":
+        if end != layout.separator:
             rows.append([])
         position = match.end()
     names, *cells = rows[:-1]
     assert all(len(row) == len(names) for row in cells), f"{path.name} has ragged rows"
-    return pa.table(
-        {name: pa.array([row[index] for row in cells], pa.string()) for index, name in enumerate(names)}
-    )
+    columns = {name: pa.array([row[index] for row in cells], pa.string()) for index, name in enumerate(names)}
+    if layout != Layout():
+        assert all(map(str.isupper, names))
+        columns = {name.lower(): columns[name] for name in reversed(names)}
+    return pa.table(columns)
 
 
 def find_changed_value(

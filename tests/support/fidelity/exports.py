@@ -17,7 +17,7 @@ import pyarrow.parquet as pq
 from command_line import CommandResult, run_comity
 from fidelity.conversions import list_refusable_exports
 from fidelity.export_columns import AWKWARD_COLUMNS, POSTGRESQL_ENUM, ROWS, Column
-from fidelity.export_values import find_changed_value, read_delivered_file
+from fidelity.export_values import LAYOUTS, find_changed_value, read_delivered_file
 from fidelity.tables import COLUMNS, CONTROLS, LISTED, RESTRICTIONS, WITHHELD
 from study_coalitions import NORTH, StudyMember, build_policy_toml, run_study_harness
 from warehouses import Warehouse, create_warehouse
@@ -175,7 +175,13 @@ class Exporter:
         available = list_columns(source)
         controls = build_controls()
         columns = controls | {name: available[name] for name in names}
-        result, destination = self.send(store_source(source, columns, self.folder), file_format, restriction)
+        rule = RESTRICTIONS[restriction]
+        options = store_source(source, columns, self.folder)
+        if file_format in LAYOUTS:
+            options += LAYOUTS[file_format].list_options(
+                [name for name in columns if name not in rule.dropped]
+            )
+        result, destination = self.send(options, file_format, restriction)
         if result.status:
             is_named = any(repr(name) in result.errors for name in names)
             if not (may_refuse and is_named) or destination.exists():
@@ -183,7 +189,6 @@ class Exporter:
             self.counts["refused columns"] += 1
             return
         source_table = pa.table({name: column.build_array() for name, column in columns.items()})
-        rule = RESTRICTIONS[restriction]
         expected = source_table.take(rule.list_allowed_rows(source_table)).drop_columns(rule.dropped)
         if source == "csv":
             expected = expected.cast(pa.schema(dict.fromkeys(expected.column_names, pa.string())))
