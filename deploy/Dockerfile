@@ -25,6 +25,8 @@ RUN uv venv --python /usr/local/bin/python3 /opt/comity \
         --constraint constraints.txt '.[node,tables,duckdb]'
 
 FROM python:3.14-slim-bookworm
+# `comity export` and `comity policy publish` run gpg for recipients that have an OpenPGP key.
+RUN apt-get -qq update && apt-get -qq -y --no-install-recommends install gpg && rm -rf /var/lib/apt/lists/*
 COPY --from=build /opt/comity /opt/comity
 # The user ID is numeric so that Kubernetes can verify `runAsNonRoot`.
 RUN mkdir -m 0700 /var/lib/comity && chown 10001:10001 /var/lib/comity

@@ -22,7 +22,7 @@ ROOT = Path(__file__).resolve().parents[1]
 SETTINGS = read_settings(ROOT)
 OTHER_INTEGRATIONS = (
     "dagster-dbt", "python-step", "exec", "browser", "oidc", "tpm", "helm", "kubernetes-api",
-    "systemd", "wheel", "http-proxy", "reverse-proxy", "prometheus", "openlineage", "sftp",
+    "systemd", "wheel", "http-proxy", "reverse-proxy", "prometheus", "openlineage", "sftp", "gpg",
 )  # fmt: skip
 """The integrations that have no extra, engine adapter, or dbt adapter from which a test could discover them."""
 

@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Final
 
+from comity.node.access_checks.encryption_checks import require_published_key
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.recipient_schemas import RECIPIENTS_FILE, PublishedRecipient, RecipientEntry
 from comity.node.client.step_schemas import StepRequest
@@ -43,6 +44,7 @@ def check_step_destination(core: CoalitionCore, request: StepRequest) -> StepReq
         return request
     asset = resolve_asset_id(core, request.outputs[0].asset)
     recipient = require_allowed_destination(core, asset, request.route.destination, request.purpose)
+    require_published_key(core, request.route)
     return replace(request, purpose=recipient.purpose) if recipient is not None else request
 
 
@@ -98,12 +100,6 @@ def require_allowed_destination(
     if purpose and purpose != entry.purpose:
         message = f"The recipient {entry.key} gets files only for the purpose {entry.purpose}, and not for {purpose}."
         raise RequestRefusedError("destination_not_allowed", message, 409, "Remove `--purpose`.")
-    if entry.encrypt_to:
-        message = (
-            f"The recipient {entry.key} has an encryption key, and `comity export` can't encrypt a file."
-        )
-        hint = f"If {entry.name} may get unencrypted files, remove `encrypt_to` from {_PUBLISH}."
-        raise RequestRefusedError("destination_not_allowed", message, 409, hint)
     return entry
 
 

@@ -7,6 +7,7 @@ from dataclasses import replace
 from starlette.responses import Response
 
 from comity.node.access_checks import list_trust
+from comity.node.access_checks.encryption_checks import require_published_key
 from comity.node.access_checks.sending import ListChangedError, require_sendable
 from comity.node.api.context import NodeContextParam, RequestContext, create_role_routes
 from comity.node.api.scope_targets import AssetAccess
@@ -26,6 +27,7 @@ from comity.node.derived_state.versions import Version, get_version_record
 from comity.node.intents.execution import attempt_reports, delivery_order
 from comity.node.intents.execution.delivery_observations import record_delivery, require_route
 from comity.node.intents.execution.first_deliveries import require_filters_of_source
+from comity.node.intents.execution.row_contract import require_version_rows
 from comity.protocol.serialization.identifiers import PRODUCTION
 
 routes = create_role_routes("bridge")
@@ -55,15 +57,15 @@ async def check_sendable(at: NodeContextParam, body: SendCheckRequest) -> Respon
 
     def check() -> SendCheckResponse:
         core, version = find_authorized_version(at, body.version)
-        require_route(core, version)
+        route = require_route(core, version)
         imported = [_find_version(at, record)[1] for record in body.imported_lists]
         try:
             delivery_order.require_no_newer_delivery(core, version)
             delivery_order.require_same_filters(core, version)
             require_filters_of_source(core, at.dependencies.home, version)
             delivery_order.require_approved_row_count(core, version)
-            if body.refuses_emptying:
-                delivery_order.require_not_emptying(core, version)
+            require_published_key(core, route)
+            require_version_rows(core, version, body)
             require_sendable(
                 core, at.dependencies.home, version, is_second_run=body.is_second_run, imported=imported
             )

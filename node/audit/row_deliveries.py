@@ -24,8 +24,8 @@ from comity.protocol.serialization.toml_values import format_utc_timestamp
 def set_delivery_fields(row: ReportRow, delivery: Delivery | None, wording: Wording) -> None:
     """Fill in a `delivery_reported` row. `delivery` is `None` if the details that the node signed are unavailable."""
     row.own_word = wording("delivery.source", member=row.member)
-    # No node accepts a destination with a NUL character, which a CSV cell can't contain.
-    if delivery is None or "\0" in delivery.destination:
+    # No node accepts a destination or name with a NUL character, which a CSV cell can't contain.
+    if delivery is None or "\0" in delivery.destination + delivery.name_in_zip:
         row.text = wording("delivery.no_details")
         return
     row.destination, row.delivery_salt = delivery.destination, delivery.salt.hex()
@@ -37,6 +37,18 @@ def set_delivery_fields(row: ReportRow, delivery: Delivery | None, wording: Word
         size=row.uploaded_bytes,
     )
     _add_recipient(row, delivery, wording)
+    # Format 9 has no phrases for version 2 of the details, and no node signed that version while it wrote that format.
+    if "upload" in wording.sections:
+        _add_packing(row, delivery, wording)
+
+
+def _add_packing(row: ReportRow, delivery: Delivery, wording: Wording) -> None:
+    row.key_fingerprint = delivery.key_fingerprint
+    row.name_in_zip = delivery.name_in_zip
+    if delivery.name_in_zip:
+        row.text += " " + wording("upload.zip", name=json.dumps(delivery.name_in_zip, ensure_ascii=False))
+    if delivery.key_fingerprint:
+        row.text += " " + wording("upload.encrypted", fingerprint=delivery.key_fingerprint)
 
 
 def set_attempt_fields(row: ReportRow, attempt: DeliveryAttempt | None, wording: Wording) -> None:
@@ -72,7 +84,8 @@ def encode_delivery_details(row: ReportRow) -> bytes:
         if row.uploaded_bytes is None:
             return b""
         digest = bytes.fromhex(row.uploaded_sha256)
-        return encode(Delivery(salt, row.destination, digest, row.uploaded_bytes, *recipient))
+        packing = (row.key_fingerprint, row.name_in_zip)
+        return encode(Delivery(salt, row.destination, digest, row.uploaded_bytes, *recipient, *packing))
     except (ValueError, LocalProtocolError):
         return b""
 

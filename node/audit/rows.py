@@ -234,6 +234,12 @@ class ReportRow(msgspec.Struct, kw_only=True, gc=False, forbid_unknown_fields=Tr
     belonged to no recipient at the time."""
     recipient_name: str = ""
     """That recipient's name at the time."""
+    key_fingerprint: str = ""
+    """In a `delivery_reported` row, the fingerprint of the OpenPGP key to which the export job says it encrypted the
+    file. `uploaded_sha256` and `uploaded_bytes` are then those of the encrypted file."""
+    name_in_zip: str = ""
+    """In a `delivery_reported` row, the file's name within the ZIP file at `destination`, according to the export job.
+    `uploaded_sha256` and `uploaded_bytes` are then those of the ZIP file."""
 
 
 def describe_row(row: ReportRow, format_version: int = NEWEST_FORMAT) -> str:

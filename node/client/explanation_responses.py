@@ -145,6 +145,10 @@ class ConfirmedDelivery(TypedDict):
     """The digest of the uploaded bytes."""
     size: int
     """The number of uploaded bytes."""
+    key_fingerprint: str
+    """The OpenPGP key to which the job says it encrypted the file, or an empty string."""
+    name_in_zip: str
+    """The file's name within the uploaded ZIP file, or an empty string."""
 
 
 class ExportRun(TypedDict):

@@ -572,6 +572,10 @@ class ExportDelivery(TypedDict):
     """When the most recent of these versions was delivered."""
     basis: str
     """Always `observed`. Comity wrote the file to the destination, but can't see who reads it there."""
+    key_fingerprint: str
+    """The OpenPGP key to which the job says it encrypted the latest file, or an empty string."""
+    name_in_zip: str
+    """The latest file's name within the uploaded ZIP file, or an empty string."""
 
 
 class UnconfirmedDelivery(TypedDict):

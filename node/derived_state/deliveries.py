@@ -92,6 +92,8 @@ def _summarize_delivery(core: CoalitionCore, version: Version) -> ConfirmedDeliv
                 "at": record.header.at,
                 "sha256": delivery.sha256.hex(),
                 "size": delivery.size,
+                "key_fingerprint": delivery.key_fingerprint,
+                "name_in_zip": delivery.name_in_zip,
             }
     return None
 

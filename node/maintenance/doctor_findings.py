@@ -57,6 +57,7 @@ CHECKS: Final = (
     "lists",
     "feeds",
     "uploads",
+    "recipient_keys",
     "inspection",
     "stored_data",
 )

@@ -545,10 +545,11 @@ def check_opt_out_lists(context: DoctorContext) -> Iterator[DoctorFinding]:
 
 
 def check_feeds(context: DoctorContext) -> Iterator[DoctorFinding]:
-    """Report that no export has failed or is unconfirmed. The node's health status reports those that are."""
+    """Report that no export or recipient's key needs attention. The node's health status reports those that do."""
     results = {
         "feeds": "No feed has failed or is overdue.",
         "uploads": "No upload is waiting for its job's report.",
+        "recipient_keys": "No recipient's OpenPGP key has expired or expires soon.",
     }
     for check, result in results.items():
         if not context.is_responding:

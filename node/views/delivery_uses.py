@@ -9,7 +9,7 @@ from collections.abc import Generator, Iterator, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.deliveries import find_route
+from comity.node.derived_state.deliveries import find_delivery, find_route
 from comity.node.derived_state.disclosure_rules import get_basis
 from comity.node.derived_state.locations import get_directory
 from comity.node.derived_state.recipients import list_unknown_periods
@@ -64,12 +64,16 @@ def collect_deliveries(
             deliveries[recipient]["versions"] += 1
         else:
             basis = get_basis("delivery", is_own_record=True)
+            version = core.record_set.get(row.id, MaterializationRecord)
+            found = find_delivery(core, version) if version is not None else None
             deliveries[recipient] = {
                 "recipient": recipient,
                 "to": destination,
                 "versions": 1,
                 "last": at,
                 "basis": basis,
+                "key_fingerprint": found[1].key_fingerprint if found else "",
+                "name_in_zip": found[1].name_in_zip if found else "",
             }
     return list(deliveries.values()), unconfirmed
 

@@ -54,6 +54,10 @@ def _describe_delivery(export: ExportRun) -> str:
         f"the export job reported the upload at {format_utc_timestamp(delivery['at'])}:"
         f" {delivery['size']:,} bytes, SHA-256 {delivery['sha256']}"
     )
+    if delivery["name_in_zip"]:
+        report += f", a ZIP file that contains {words.mark_name(delivery['name_in_zip'])}"
+    if delivery["key_fingerprint"]:
+        report += f", encrypted to the OpenPGP key {delivery['key_fingerprint']}"
     if older := export["overtaken_by"]:
         return f"{report}. A late upload of the older version {older[:12]} may have replaced that file."
     return report

@@ -12,6 +12,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Literal
 
 from comity.attestation.state_machines.node_certificates import get_node_certificates_by_member
+from comity.node.access_checks.encryption_checks import iter_key_problems
 from comity.node.access_checks.list_losses import list_unconfirmed_losses
 from comity.node.access_checks.list_trust import require_recent
 from comity.node.client.expiry_schemas import (
@@ -64,6 +65,7 @@ CHECKS: Final = (
     "lists",
     "feeds",
     "uploads",
+    "recipient_keys",
     "inspection",
 )
 _STATUS_COMMAND: Final = "comity node status"
@@ -86,6 +88,7 @@ def build_status_with_health(
             *_iter_host_problems(core),
             *_list_opt_out_list_problems(core),
             *iter_feed_problems(core),
+            *iter_key_problems(core),
             *iter_inspection_problems(core),
         ]
         if is_present

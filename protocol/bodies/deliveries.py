@@ -23,13 +23,18 @@ from comity.protocol.serialization.identifiers import Digest, Natural, Salt, sha
 DELIVERY_CLAIM: Final = "delivery_reported"
 LOCATION_CHARS_MAX: Final = 4_096
 """The maximum length of a source or destination. It fits a 1,024-byte S3 key even if every byte is percent-encoded."""
-_DOMAIN: Final = b"comity delivery v1"
+FINGERPRINT_PATTERN: Final = r"\A(?:[0-9A-F]{40}|[0-9A-F]{64})\Z"
+"""Matches an OpenPGP key's fingerprint, which has 64 digits since version 5 of the key format."""
+_DOMAIN_V1: Final = b"comity delivery v1"
+_DOMAIN_V2: Final = b"comity delivery v2"
 
 
 class Delivery(CanonicalStruct, frozen=True):
     """An export job's report of where it uploaded a file, with the digest and size of the uploaded bytes.
 
-    The node adds the key and name of the recipient at that destination, if the file had one.
+    The node adds the key and name of the recipient at that destination, if the file had one. The details have
+    version 2 if the job reported that it encrypted the file, or sent it within a ZIP file. The destination, digest, and
+    size are then those of the encrypted file or the ZIP file.
     """
 
     salt: Salt
@@ -38,10 +43,13 @@ class Delivery(CanonicalStruct, frozen=True):
     size: Natural
     recipient: str = ""
     recipient_name: str = ""
+    key_fingerprint: Annotated[str, msgspec.Meta(pattern=FINGERPRINT_PATTERN)] = ""
+    name_in_zip: Annotated[str, msgspec.Meta(max_length=LOCATION_CHARS_MAX)] = ""
 
     def compute_digest(self) -> bytes:
         """Compute the digest that the observation has in `shown`."""
-        return sha256(_DOMAIN + encode(self))
+        domain = _DOMAIN_V2 if self.key_fingerprint or self.name_in_zip else _DOMAIN_V1
+        return sha256(domain + encode(self))
 
 
 def is_delivery_observation(

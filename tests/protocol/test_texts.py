@@ -29,7 +29,7 @@ LONG = {
     "SqlStatement.text",
 }
 # A destination can be long. The node rejects unprintable ones, and reports escape them.
-LONG |= {"Delivery.destination", "DeliveryAttempt.destination"}
+LONG |= {"Delivery.destination", "Delivery.name_in_zip", "DeliveryAttempt.destination"}
 # A recipient comes from the organization's own `recipients.toml`, and is never sent to a peer. Reports escape it.
 LONG |= {
     "Delivery.recipient",

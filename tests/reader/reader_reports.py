@@ -266,12 +266,14 @@ def derive_upload_row(record: Record, row: Map, about: list[Record], records: Re
     recipient = {"recipient": row.get("recipient_key"), "recipient_name": row.get("recipient_name")}
     recipient = {name: value for name, value in recipient.items() if value}
     outcome = UPLOADS[record.body["claim"]]
-    if recipient or (destination, digest, size, salt) != ("", "", None, ""):
+    packing = {name: row[name] for name in ("key_fingerprint", "name_in_zip") if row.get(name)}
+    if recipient or packing or (destination, digest, size, salt) != ("", "", None, ""):
         details = {"destination": destination, "salt": bytes.fromhex(salt), **recipient}
         if outcome == "delivery_reported":
-            signed = b"comity delivery v1" + encode(details | {"sha256": bytes.fromhex(digest), "size": size})
+            prefix = b"comity delivery v2" if packing else b"comity delivery v1"
+            signed = prefix + encode(details | packing | {"sha256": bytes.fromhex(digest), "size": size})
         else:
-            ensure((digest, size) == ("", None), "an attempt has an uploaded file")
+            ensure((digest, size, packing) == ("", None, {}), "an attempt has an uploaded file")
             signed = b"comity delivery attempt v1" + encode(details)
         ensure(compute_sha256(signed) == record.body["shown"], "a delivery's details differ")
     return build_row(

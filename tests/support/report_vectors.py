@@ -33,6 +33,7 @@ from node_barrier import install_barrier
 from partner_reads import remove_key_row, run_partner_query
 from status_scenario import (
     create_status_report,
+    deliver_encrypted_zip,
     run_exports,
     run_recipient_exports,
     write_report_without_deliveries,
@@ -280,6 +281,24 @@ def _generate_recipient_reports(directory):
             write_report_without_starts(north, directory / "hidden"), node, with_page=True
         )
         yield "start", "an unconfirmed upload is left out, which is a gap", incomplete_report, {}
+
+        deliver_encrypted_zip(north)
+        report = directory / "packed"
+        north.comity("audit", "--out", report)
+        yield "packed", "a delivery within an encrypted ZIP file", report, {}
+        for name, column, value in (
+            ("fingerprint", "key_fingerprint", ""),
+            ("member", "name_in_zip", "a.csv"),
+        ):
+            rows = read_decision_rows(report)
+            next(row for row in rows if row["name_in_zip"])[column] = value
+            (directory / name).mkdir()
+            yield (
+                name,
+                f"a delivery's {column}, in all files",
+                resign_rows(north, report, directory / name, rows),
+                {},
+            )
 
 
 def _generate_read_reports(directory):

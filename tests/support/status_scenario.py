@@ -14,6 +14,7 @@ from api_calls import (
 )
 from audit_scenario import run_cli
 from comity.attestation.authority.authoring import NO_SALT
+from comity.libraries.openpgp import KeyDetails
 from comity.node.client import (
     CodedReason,
     DiscardRequest,
@@ -174,6 +175,18 @@ def record_export(member: StudyMember, asset: str, destination: str = DESTINATIO
     version = member.record_outputs(step)[asset].actuation
     settle()
     return DeliveryRequest(version, destination, sha256(b"rows").hex(), len(b"rows"))
+
+
+def deliver_encrypted_zip(member: StudyMember) -> None:
+    """Record a delivery whose details have version 2."""
+    key = KeyDetails("AB" * 20, 0, ["CD" * 8])
+    route = ExportRoute(
+        "/data/customers.csv", "s3://outbound/all.zip.pgp", name_in_zip='="Müller".csv', key=key
+    )
+    step = member.step("exports/packed", orchestrator=EXPORT_ORCHESTRATOR, route=route)
+    version = member.record_outputs(step)["exports/packed"].actuation
+    member.bridge.confirm_delivery(DeliveryRequest(version, route.destination, sha256(b"pgp").hex(), 3))
+    settle()
 
 
 def run_exports(harness: StudyHarness) -> tuple[StudyMember, StudyMember]:

@@ -145,6 +145,10 @@ def _print_uses(out: Console, uses: AssetUses, own_member: str) -> None:
 def _print_deliveries(out: Console, uses: AssetUses) -> None:
     for delivery in uses["deliveries"]:
         file = f", as {delivery['to']}" if delivery["to"] else ""
+        if delivery["name_in_zip"]:
+            file = f", as {delivery['name_in_zip']} in {delivery['to']}"
+        if delivery["key_fingerprint"]:
+            file += f", encrypted to the OpenPGP key {delivery['key_fingerprint']}"
         out.print(
             f"Delivered {format_count(delivery['versions'], 'version')} to"
             f" {delivery['recipient'] or 'an unknown destination'}, most recently at"

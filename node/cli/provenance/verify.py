@@ -140,8 +140,9 @@ def verify(
     `re-judged`, means that the command also re-evaluated the policy for every vote, and that each result
     matched the signed vote byte for byte.
 
-    With --data, the command also checks that the file has the recorded digest. With the `tables` extra, it then
-    checks the file's columns, row count, and masks. It lists what it didn't check, such as opt-outs.
+    With --data, the command also checks that the file has the recorded digest, even within a gzip or ZIP file.
+    Decrypt an encrypted file first. With the `tables` extra, it then checks the file's columns, row count, and
+    masks, unless the file has a custom layout. It lists what it didn't check, such as opt-outs.
 
     For an audit report, the command also regenerates the HTML page and tables from the signed records, and
     checks that they match the ones in the report. If the report is authentic, but doesn't prove that the rules

@@ -11,6 +11,7 @@ from typing import Final
 
 from comity.attestation.evaluation.claims import PermittedPartition, ReadableRecord, find_permitted_partition
 from comity.libraries.phrases import format_count
+from comity.node.client.file_layout import LAYOUT_MEDIA_TYPE
 from comity.node.client.problems import format_truncated_list
 from comity.node.messages.coded_reasons import convert_obligation_to_reason
 from comity.node.messages.version_states import ADOPTION_MESSAGE
@@ -29,6 +30,9 @@ from comity.protocol.serialization.name_escaping import unescape_column_name
 
 _UNOBSERVED_MESSAGE: Final = "The step did not return a table, so Comity did not observe what it sent."
 FILE_TYPES: Final = ("text/csv", "application/vnd.apache.parquet")
+"""The media types of the files that Comity can read back as tables."""
+TEXT_TYPES: Final = ("text/csv", LAYOUT_MEDIA_TYPE)
+"""The media types of the files that an export can compress with gzip."""
 
 
 def _describe_withheld_columns(version: MaterializationRecord) -> str:
@@ -87,6 +91,7 @@ class BundleDescriber:
         if header.governance is None:
             return {}
         is_file_digest = content.bound_by is None and not content.salted and header.outcome == "promoted"
+        is_table_file = content.media_type in (*FILE_TYPES, LAYOUT_MEDIA_TYPE)
         permitted = find_permitted_partition(version.body, self._find)
         is_unobserved = permitted is not None and permitted.group.listed and not content.columns
         descriptions = {
@@ -94,7 +99,7 @@ class BundleDescriber:
             if is_unobserved
             else summarize_enforcement(version.body, [])[1].get("seen", ""),
             "adopted": ADOPTION_MESSAGE if permitted is not None and permitted.intent.run.is_adoption else "",
-            "sha256": content.digest.hex() if is_file_digest and content.media_type in FILE_TYPES else "",
+            "sha256": content.digest.hex() if is_file_digest and is_table_file else "",
             "columns": ", ".join(map(unescape_column_name, content.columns)),
             "withheld": _describe_withheld_columns(version.body),
             "restrictions": "; ".join(

@@ -6,6 +6,7 @@ This needs no extras. `verify_table.py` then compares the file's contents with t
 from __future__ import annotations
 
 import hashlib
+import re
 import tempfile
 import zlib
 from collections.abc import Iterator
@@ -16,8 +17,11 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 from comity.attestation.evaluation.claims import PermittedPartition
+from comity.node.cli.provenance.verify_content import TEXT_TYPES
 from comity.node.cli.provenance.verify_table import DataReport, check_table, explain_skipped_table
+from comity.node.cli.provenance.verify_zip import ZIP_MAGIC, find_matching_member
 from comity.node.client.problems import RequestRefusedError
+from comity.node.messages.escaping import quote_for_shell, quote_if_needed
 from comity.node.node_dir.private_files import translate_os_errors
 from comity.protocol.bodies.execution import Content
 
@@ -25,9 +29,15 @@ _CHUNK_BYTES: Final = 1_048_576
 _GZIP_MAGIC: Final = b"\x1f\x8b"
 _GZIP_FIELD_FLAGS: Final = 0b11100
 """The flags for the optional fields of a gzip header: extra data, a file name, and a comment."""
+_ENCRYPTED_START: Final = re.compile(
+    rb"-----BEGIN PGP MESSAGE-----|(?:\x84.|\x85..|\xc1[\x00-\xbf]|\xc1[\xc0-\xdf].)[\x03\x06]", re.DOTALL
+)
+"""Matches ASCII armor, or the type, length, and version of an encrypted session key (RFC 9580, section 5.1)."""
+_SAME_EXPORT_HINT: Final = "Use the file exactly as you received it, and the bundle from the same export."
 _UNCHECKED: Final = {
     "current": "Whether the version was later invalidated or replaced, because a bundle doesn't show that.",
-    "gzip": "The gzip header's timestamp and how the file was compressed. The digest covers only the CSV inside.",
+    "gzip": "The gzip header's timestamp and how the file was compressed. The digest covers only the file inside.",
+    "zip": "The ZIP file's other contents, and the names in it. Each export in it has its own bundle.",
 }
 
 
@@ -50,28 +60,31 @@ def verify_data_file(path: Path, version: tuple[Content, PermittedPartition] | N
     report = DataReport(str(path))
     skip_reason = explain_skipped_table(content, permitted)
     with ExitStack() as stack, translate_os_errors(path, "checked"):
-        file = stack.enter_context(path.open("rb"))
+        file: BinaryIO = stack.enter_context(path.open("rb"))
         head = file.read(_CHUNK_BYTES)
         chunks: Iterator[bytes] = chain([head], iter(partial(file.read, _CHUNK_BYTES), b""))
-        # A version that isn't a table may itself be a gzip file.
+        # A version that isn't a table may itself be a gzip or ZIP file.
         is_gzipped = head.startswith(_GZIP_MAGIC) and bool(content.columns)
-        if is_gzipped and content.media_type == "text/csv":
+        is_zip = head.startswith(ZIP_MAGIC) and bool(content.columns)
+        if is_gzipped and content.media_type in TEXT_TYPES:
             chunks = _decompress(path, chunks, content.size)
             report.not_checked["gzip"] = _UNCHECKED["gzip"]
+
+        # The checks of a table need it as a regular file.
         table = path.resolve()
         copy = None
-        if not skip_reason and (is_gzipped or not table.is_file()):
+        if not skip_reason and (is_gzipped or is_zip or not table.is_file()):
             table = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="comity-verify-")), "table")
             copy = stack.enter_context(table.open("wb"))
-        if not _has_content(chunks, content, copy):
-            raise RequestRefusedError(
-                "content_changed",
-                f"{path} is not this version's file, which has {content.size:,} bytes and the SHA-256 digest"
-                f" {content.digest.hex()}.",
-                hint="Only a CSV file may be gzipped."
-                if is_gzipped and content.media_type != "text/csv"
-                else "Use the file exactly as you received it, and the bundle from the same export.",
-            )
+
+        if is_zip:
+            # A ZIP file's index is at its end, so a pipe has to be saved first.
+            if not file.seekable():
+                file = stack.enter_context(tempfile.TemporaryFile())
+                file.writelines(chunks)
+            _require_zip_member(file, content, copy, report)
+        elif not _has_content(chunks, content, copy):
+            raise _build_mismatch_error(path, head, content, is_gzipped=is_gzipped)
         report.checked["sha256"] = (
             f"The file has the recorded size and SHA-256 digest, {content.digest.hex()}."
         )
@@ -84,6 +97,36 @@ def verify_data_file(path: Path, version: tuple[Content, PermittedPartition] | N
             check_table(table, content, permitted, report)
     report.not_checked["current"] = _UNCHECKED["current"]
     return report
+
+
+def _require_zip_member(file: BinaryIO, content: Content, copy: BinaryIO | None, report: DataReport) -> None:
+    name = find_matching_member(file, content.size, lambda chunks: _has_content(chunks, content, copy))
+    if name is None:
+        message = f"No file in {report.file} is {_describe_file(content)}."
+        raise RequestRefusedError("content_changed", message, hint=_SAME_EXPORT_HINT)
+    report.checked["zip"] = f"The ZIP file contains {quote_if_needed(name)}, to which the other checks apply."
+    report.not_checked["zip"] = _UNCHECKED["zip"]
+
+
+def _build_mismatch_error(
+    path: Path, head: bytes, content: Content, *, is_gzipped: bool
+) -> RequestRefusedError:
+    if _ENCRYPTED_START.match(head):
+        message = f"{path} is encrypted with OpenPGP, and the record has the digest of the decrypted file."
+        hint = (
+            f"Decrypt it first, with `gpg --output decrypted --decrypt {quote_for_shell(str(path))}`, and then pass"
+            " `--data decrypted`."
+        )
+        return RequestRefusedError("data_not_comparable", message, hint=hint)
+    is_text = content.media_type in TEXT_TYPES
+    hint = "Only a text file may be gzipped." if is_gzipped and not is_text else _SAME_EXPORT_HINT
+    return RequestRefusedError("content_changed", f"{path} is not {_describe_file(content)}.", hint=hint)
+
+
+def _describe_file(content: Content) -> str:
+    return (
+        f"this version's file, which has {content.size:,} bytes and the SHA-256 digest {content.digest.hex()}"
+    )
 
 
 def _require_file_digest(content: Content) -> None:
@@ -106,6 +149,10 @@ def _has_content(chunks: Iterator[bytes], content: Content, copy: BinaryIO | Non
     """Compare a stream with a version's size and digest, and stop reading as soon as the stream is too long."""
     hasher = hashlib.sha256()
     size = 0
+    if copy is not None:
+        # Discard an earlier member of a ZIP file.
+        copy.seek(0)
+        copy.truncate()
     for chunk in chunks:
         size += len(chunk)
         if size > content.size:
@@ -122,7 +169,7 @@ def _decompress(path: Path, chunks: Iterator[bytes], size: int) -> Iterator[byte
 
     def build_error(problem: str) -> RequestRefusedError:
         hint = (
-            "Decompress the file with `gunzip`, and verify the CSV file. To compress it again, use `gzip -n`."
+            "Decompress the file with `gunzip`, and verify the result. To compress it again, use `gzip -n`."
         )
         return RequestRefusedError("gzip_invalid", f"{path} {problem}.", hint=hint)
 

@@ -12,6 +12,7 @@ from typing import Final
 from comity.attestation.evaluation.claims import PermittedPartition
 from comity.libraries.phrases import format_count
 from comity.node.cli.provenance.verify_content import FILE_TYPES
+from comity.node.client.file_layout import LAYOUT_MEDIA_TYPE
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.runner_pipe import (
     FileCheckJob,
@@ -54,6 +55,8 @@ class DataReport:
 
 def explain_skipped_table(content: Content, permitted: PermittedPartition) -> str:
     """Return the reason why a version's file can't be checked as a table here, or an empty string if it can."""
+    if content.media_type == LAYOUT_MEDIA_TYPE and content.columns:
+        return "it has a custom layout, which the record doesn't describe"
     group = permitted.group
     is_restricted = permitted.claim.obligations or len(permitted.list_allowed_columns()) < len(group.columns)
     # An export may go uninspected only if it has inputs and nothing to withhold. Otherwise, a writer could avoid the

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import time
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -15,10 +17,12 @@ from comity.node.client.recipient_schemas import (
     RecipientEntry,
     RecipientsRequest,
 )
+from comity.node.client.row_contract import DEFAULT_MAX_SHRINK
 from comity.node.coalition.governance_files import NamedPolicy, PolicySource
 from comity.node.coalition.recipients_file import read_recipients
 from comity.node.signing.context import SigningContext
 from comity.protocol.errors import ConfigError
+from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,11 +67,12 @@ def plan_recipients(
     }
     for recipient in plan.recipients:
         before = published.pop(recipient.key, None)
+        _require_unexpired_key(path, before, recipient)
         if before is None or before.state == "removed":
-            plan.changes.append(f"Added the recipient {recipient.key}.")
+            plan.changes.append(f"Added the recipient {recipient.key}{_describe_key(recipient)}.")
             plan.losses.append(_describe_new_recipient(recipient))
         elif before.entry != recipient:
-            plan.changes.append(f"Changed the recipient {recipient.key}.")
+            plan.changes.append(f"Changed the recipient {recipient.key}{_describe_key(recipient)}.")
             plan.losses.extend(f"{recipient.key}: {loss}" for loss in _iter_losses(before.entry, recipient))
         elif before.state == "restored":
             plan.changes.append(f"Confirmed the recipient {recipient.key} after the restore.")
@@ -77,12 +82,32 @@ def plan_recipients(
     return plan
 
 
+def _require_unexpired_key(path: Path, before: PublishedRecipient | None, recipient: RecipientEntry) -> None:
+    """Refuse a new key that has expired. One that has expired since it was published mustn't block other changes."""
+    key = recipient.key_details
+    if key is None or (before is not None and before.state != "removed" and before.entry.key_details == key):
+        return
+    if problem := key.describe_expiry(time.time()):
+        raise ConfigError(
+            f"Nothing was published. {problem} Ask {recipient.name} for its current public key, and replace the file"
+            f" that `{recipient.key}.encrypt_to` specifies in {path}."
+        )
+
+
+def _describe_key(recipient: RecipientEntry) -> str:
+    key = recipient.key_details
+    if key is None:
+        return ""
+    expiry = f" (expires at {format_utc_timestamp(key.expires_at)})" if key.expires_at else ""
+    return f", with the OpenPGP key {key.fingerprint}{expiry}"
+
+
 def _describe_new_recipient(recipient: RecipientEntry) -> str:
     exports = ", ".join(feed.export for feed in recipient.files)
     end = f"until {recipient.until}" if recipient.until else "with no end date"
     return (
         f"The new recipient {recipient.key} ({recipient.name}) will get {exports} at {recipient.to}, for the purpose"
-        f" {recipient.purpose}, {end}"
+        f" {recipient.purpose}, {end}{_describe_key(recipient)}"
     )
 
 
@@ -113,8 +138,12 @@ def _iter_losses(before: RecipientEntry, after: RecipientEntry) -> Iterator[str]
         yield f"the purpose will be {after.purpose} instead of {before.purpose}"
     if before.until and (not after.until or after.until > before.until):
         yield f"deliveries will continue after {before.until}"
-    if after.encrypt_to != before.encrypt_to:
-        yield "the encryption key will change" if after.encrypt_to else "files will no longer be encrypted"
+    if after.key_details != before.key_details:
+        state = "be encrypted" if after.encrypt_to else "no longer be encrypted"
+        yield f"files will {state}{_describe_key(after)}"
+    for setting in ("zip", "manifest", "first_sequence", "direct_upload"):
+        if (value := getattr(after, setting)) != getattr(before, setting):
+            yield f"`{setting}` will be {json.dumps(value)} instead of {json.dumps(getattr(before, setting))}"
     for other in sorted(set(after.joins_with) - set(before.joins_with)):
         yield f"its pseudonyms may be joined with those of {other}"
     earlier = {feed.export: feed for feed in before.files}
@@ -138,6 +167,15 @@ def _iter_feed_losses(before: Feed, after: Feed) -> Iterator[str]:
     for option in ("allow_row_security", "allow_missing_columns", "allow_empty"):
         if getattr(after, option) and not getattr(before, option):
             yield f"will be sent with `{option}`"
+    yield from (f"will be written with {change}" for change in after.layout.iter_changes(before.layout))
+    if after.min_rows < before.min_rows:
+        yield f"will be sent with fewer than {before.min_rows:,} rows"
+    if _get_shrink_limit(after) > _get_shrink_limit(before):
+        yield "may lose more of its rows between deliveries"
+
+
+def _get_shrink_limit(feed: Feed) -> int:
+    return DEFAULT_MAX_SHRINK if feed.max_shrink is None else feed.max_shrink
 
 
 def _describe_source(feed: Feed) -> str:

@@ -1,4 +1,4 @@
-"""Stops a feed that an unpublished edit of `recipients.toml` has ended, removed, or given other sources."""
+"""Stops a feed that an unpublished edit of `recipients.toml` has ended, removed, or given other sources or keys."""
 
 from __future__ import annotations
 
@@ -7,10 +7,12 @@ from datetime import date
 from pathlib import Path
 from typing import Any
 
+from comity.libraries.openpgp import read_public_key
 from comity.node.client import CodedReason
 from comity.node.client.local_node import RULES_FOLDER
 from comity.node.client.recipient_schemas import FILE_BYTES_MAX, RECIPIENTS_FILE, Feed, RecipientEntry
 from comity.node.node_dir.private_files import read_toml
+from comity.protocol.errors import ConfigError
 from comity.steps.lifecycle.errors import StepRefused
 from comity.steps.node_access.node_location import find_policy_project
 
@@ -18,13 +20,37 @@ from comity.steps.node_access.node_location import find_policy_project
 def require_feed_in_file(project: Path, entry: RecipientEntry, feed: Feed, today: str) -> None:
     """Refuse a published feed that the project's file no longer has. A job without that file isn't checked."""
     path = find_policy_project(project) / RULES_FOLDER / RECIPIENTS_FILE
-    if not path.is_file() or _has_feed(read_toml(path, FILE_BYTES_MAX).values, entry, feed, today):
+    if not path.is_file():
+        return
+    tables = read_toml(path, FILE_BYTES_MAX).values
+    if _has_feed(tables, entry, feed, today):
+        _require_same_key(path, tables[entry.key].get("encrypt_to"), entry)
         return
     text = (
         f"{path} has an unpublished change that ends the feed {feed.export} of {entry.key}, or changes its source or"
         " lists. Run `comity policy publish`, or undo the change."
     )
     raise StepRefused(text, [CodedReason("recipient_inactive", message=text)])
+
+
+def _require_same_key(path: Path, key_file: object, entry: RecipientEntry) -> None:
+    """Refuse to send plaintext, or to use the old key, after someone has added, replaced, or revoked the key."""
+    if not isinstance(key_file, str):
+        return
+    key_path = path.parent / key_file.strip()
+    # The job needs no copy of the key's file, because the node has the key.
+    if entry.encrypt_to and not key_path.is_file():
+        return
+    try:
+        if read_public_key(key_path).details == entry.key_details:
+            return
+        text = (
+            f"{key_path} isn't the published OpenPGP key of {entry.key}. Run `comity policy publish`, or undo the"
+            " change."
+        )
+    except ConfigError as exc:
+        text = f"Cannot use {key_path} for {entry.key}. {exc} Then run `comity policy publish`."
+    raise StepRefused(text, [CodedReason("export_not_sendable", message=text)])
 
 
 def _has_feed(tables: dict[str, Any], entry: RecipientEntry, feed: Feed, today: str) -> bool:

@@ -25,6 +25,9 @@ def require_valid_route(request: StepRequest) -> None:
                 " invisible characters."
             )
             raise RequestRefusedError("form_invalid", message, 422)
+    if len(route.name_in_zip) > LOCATION_CHARS_MAX or not is_visible(route.name_in_zip):
+        message = "The file's name within the ZIP file is too long, or has control or invisible characters."
+        raise RequestRefusedError("form_invalid", message, 422)
     if route.source_rows is not None and route.source_rows < 0:
         raise RequestRefusedError("form_invalid", "The export's number of rows can't be negative.", 422)
     # Comity's output restores escaped asset names everywhere, so an approver would read a different destination.

@@ -11,6 +11,7 @@ import secrets
 
 from comity.attestation.authority.authoring import NO_SALT
 from comity.node.client.delivery_schemas import DeliveryRequest, DeliveryResponse, ExportRoute
+from comity.node.client.file_layout import LAYOUT_MEDIA_TYPE
 from comity.node.client.problems import RequestRefusedError, parse_hex_id
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.deliveries import find_delivery, find_route
@@ -38,14 +39,18 @@ def record_delivery(core: CoalitionCore, version: Version, request: DeliveryRequ
         raise _build_error("The hash or size of the uploaded file differs from the version's record.")
     attempt = find_started_attempt(core, version)
     recipient = (attempt.recipient, attempt.recipient_name) if attempt is not None else ("", "")
-    records = [
-        _sign_delivery(
-            coalition,
-            record,
-            Delivery(secrets.token_bytes(SALT_BYTES), route.destination, digest, request.size, *recipient),
+    records: list[bytes] = []
+    for coalition, record in list_records_across_coalitions(core, version):
+        delivery = Delivery(
+            secrets.token_bytes(SALT_BYTES),
+            route.destination,
+            digest,
+            request.size,
+            *recipient,
+            key_fingerprint=route.key.fingerprint if route.key is not None else "",
+            name_in_zip=route.name_in_zip,
         )
-        for coalition, record in list_records_across_coalitions(core, version)
-    ]
+        records.append(_sign_delivery(coalition, record, delivery))
     return DeliveryResponse(records[0].hex())
 
 
@@ -64,8 +69,11 @@ def require_route(core: CoalitionCore, version: Version) -> ExportRoute:
 
 
 def _matches_content(content: Content, route: ExportRoute, digest: bytes, size: int) -> bool:
-    """Compare the uploaded bytes with the record, unless they are gzipped, because the record hashes the plain file."""
-    if route.is_gzipped and content.media_type == "text/csv":
+    """Compare the uploaded bytes with the record, which has the hash of the file before it is packed or encrypted."""
+    if route.key is not None:
+        # The recorded bytes themselves would be plaintext.
+        return 0 < size <= INT_MAX and digest != content.digest
+    if route.name_in_zip or (route.is_gzipped and content.media_type in ("text/csv", LAYOUT_MEDIA_TYPE)):
         return 0 < size <= INT_MAX
     return not content.salted and (digest, size) == (content.digest, content.size)
 

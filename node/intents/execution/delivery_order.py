@@ -1,4 +1,4 @@
-"""Keeps an older or empty version of an export from replacing a delivered one, and notes when an older one may have.
+"""Keeps an older version of an export from replacing a delivered one, and notes when an older one may have.
 
 Exports take turns through leases, but a suspended process can lose its lease between its last check and its commit. The
 node sees only the order of the reports, so it can say no more than that the older file may have landed last.
@@ -17,10 +17,8 @@ from comity.node.core.intent_state import decode_intent_state
 from comity.node.derived_state.applied_lists import ListTracer
 from comity.node.derived_state.assets import format_local_asset_name
 from comity.node.derived_state.deliveries import find_route
-from comity.node.derived_state.export_attempts import list_attempts
 from comity.node.derived_state.filter_lists import find_current_list_obligations, get_filter_list_ids
 from comity.node.derived_state.pending_exports import compute_row_limit
-from comity.node.derived_state.recipients import find_recipient_at
 from comity.node.derived_state.versions import Version, list_records_across_coalitions
 from comity.node.intents.execution.delivery_observations import require_route
 from comity.node.store.state_rows import DeliveryRow
@@ -35,28 +33,6 @@ def require_no_newer_delivery(core: CoalitionCore, version: Version) -> None:
     if _list_newer_versions(core, version, ()):
         message = "Another run has delivered a newer version to the same destination."
         raise RequestRefusedError("export_not_sendable", message, 409)
-
-
-def require_not_emptying(core: CoalitionCore, version: Version) -> None:
-    """Refuse to send a version without rows if the last delivery to its destination, or of its feed, had rows."""
-    if version.body.content.rows:
-        return
-    previous = _find_previous_delivery(core, version)
-    if (previous is not None and previous[1].body.content.rows) or _count_last_feed_rows(core, version):
-        message = "The export has no rows, so an empty file would replace the last delivery, which had rows."
-        hint = "If the recipient should get an empty file, add `--allow-empty`."
-        raise RequestRefusedError("export_not_sendable", message, 409, hint)
-
-
-def _count_last_feed_rows(core: CoalitionCore, version: Version) -> int:
-    """Return the rows in the export's last delivery to the same recipient, whose files may have dated names."""
-    recipient = find_recipient_at(core, require_route(core, version).destination)
-    if recipient is None:
-        return 0
-    for attempt in reversed(list_attempts(core, version.body.asset)):
-        if attempt.recipient == recipient.entry.key and attempt.status == "delivered":
-            return attempt.rows
-    return 0
 
 
 def require_approved_row_count(core: CoalitionCore, version: Version) -> None:
@@ -74,7 +50,10 @@ def require_approved_row_count(core: CoalitionCore, version: Version) -> None:
 def require_same_filters(core: CoalitionCore, version: Version) -> None:
     """Refuse to send a version that lacks a list with which another export's last delivery there was filtered."""
     tracer = ListTracer(core)
-    previous = _find_previous_delivery(core, version) if tracer.lists_in_use else None
+    if not tracer.lists_in_use:
+        return
+    route = require_route(core, version)
+    previous = find_previous_delivery(core, version.body.asset, route.destination, route.name_in_zip)
     if previous is None or previous[1].body.asset == version.body.asset:
         return
     applied = {each.asset for each in tracer.trace(core, version)}
@@ -92,21 +71,31 @@ def require_same_filters(core: CoalitionCore, version: Version) -> None:
             raise RequestRefusedError("export_not_sendable", message, 409, hint)
 
 
-def _find_previous_delivery(core: CoalitionCore, version: Version) -> tuple[CoalitionCore, Version] | None:
-    """Return the version, of any export, that was last delivered to a version's destination."""
-    destination = require_route(core, version).destination
-    latest = [(each, found) for each in core.coalitions if (found := _find_last_delivered(each, destination))]
+def find_previous_delivery(
+    core: CoalitionCore, asset: str, destination: str, name_in_zip: str
+) -> tuple[CoalitionCore, Version] | None:
+    """Return the version, of any export, that a file of `asset` would replace at its destination."""
+    latest: list[tuple[CoalitionCore, Version]] = []
+    for coalition in core.coalitions:
+        for delivery, version in _iter_latest_deliveries(coalition, destination):
+            is_sibling = bool(name_in_zip) and delivery.name_in_zip not in ("", name_in_zip)
+            if version.body.asset == asset or not is_sibling:
+                latest.append((coalition, version))
+                break
     return max(latest, key=lambda pair: pair[1].header.at, default=None)
 
 
-def _find_last_delivered(core: CoalitionCore, destination: str) -> Version | None:
-    rows = [
-        row
-        for row in core.store.find_all(DeliveryRow)
-        if decode(row.details, Delivery, STRING_BYTES_MAX).destination == destination
-    ]
-    last = max(rows, key=lambda row: core.store.get_row_number(row.record), default=None)
-    return core.record_set.get(last.version, MaterializationRecord) if last else None
+def _iter_latest_deliveries(core: CoalitionCore, destination: str) -> Iterator[tuple[Delivery, Version]]:
+    """Yield the deliveries to a destination in one coalition, newest first."""
+    found: list[tuple[DeliveryRow, Delivery]] = []
+    for row in core.store.find_all(DeliveryRow):
+        delivery = decode(row.details, Delivery, STRING_BYTES_MAX)
+        if delivery.destination == destination:
+            found.append((row, delivery))
+    found.sort(key=lambda pair: core.store.get_row_number(pair[0].record), reverse=True)
+    for row, delivery in found:
+        if (version := core.record_set.get(row.version, MaterializationRecord)) is not None:
+            yield delivery, version
 
 
 def note_send_check(core: CoalitionCore, version: Version, *, is_refused: bool) -> None:
@@ -139,7 +128,7 @@ def _list_newer_versions(
     core: CoalitionCore, version: Version, being_sent: Collection[bytes]
 ) -> list[tuple[CoalitionCore, Version]]:
     """Return the later versions with the same destination that were delivered, or are among `being_sent`."""
-    destination = require_route(core, version).destination
+    own_route = require_route(core, version)
     own_records = dict(list_records_across_coalitions(core, version))
     newer: list[tuple[CoalitionCore, Version]] = []
     for coalition in core.coalitions:
@@ -148,7 +137,11 @@ def _list_newer_versions(
         candidates = {*being_sent, *_iter_delivered_versions(coalition, since=version.header.at)}
         for other in coalition.record_set.get_all(candidates, MaterializationRecord):
             route = find_route(coalition, other.body.intent)
-            if route is None or route.destination != destination:
+            if route is None or route.destination != own_route.destination:
+                continue
+            # The other exports in a ZIP file are sent with this one, and don't replace it.
+            is_sibling = bool(own_route.name_in_zip) and route.name_in_zip not in ("", own_route.name_in_zip)
+            if is_sibling and other.body.asset != version.body.asset:
                 continue
             # Timestamps have whole seconds, so use them only to compare records in different stores.
             if own is None:

@@ -102,7 +102,7 @@ function renderContract(data) {
     ["Location", codeName(data.to)],
     data.contact && ["Contact", el("bdi", {}, data.contact)],
     data.expect_every_s > 0 && ["Overdue after", counted(data.expect_every_s / size, unit)],
-    data.is_encrypted && ["Encryption", "Required, with the recipient's OpenPGP key"],
+    data.key_fingerprint && ["Encrypted to OpenPGP key", codeName(data.key_fingerprint)],
     partners.length > 0 && ["May share pseudonyms with", row(partners)],
     ["Entry", codeName(data.key), ", published ", time(data.published_at)],
   );

@@ -50,7 +50,7 @@ function renderUses(view, own, heading, suffix) {
     list(fetches.map(copied), { id: `fetches${suffix}` }),
     more(view.copies_more),
     view.deliveries.length ? el(heading, {}, "Deliveries") : null,
-    list(view.deliveries.map((each) => [counted(each.versions, "version"), " to ", each.recipient ? codeName(each.recipient) : "an unknown destination", ", most recently on ", time(each.last), each.to ? [", as ", codeName(each.to)] : null]), { id: `deliveries${suffix}` }),
+    list(view.deliveries.map((each) => [counted(each.versions, "version"), " to ", each.recipient ? codeName(each.recipient) : "an unknown destination", ", most recently on ", time(each.last), each.to ? [", as ", each.name_in_zip ? [codeName(each.name_in_zip), " in "] : null, codeName(each.to)] : null, each.key_fingerprint ? [", encrypted to the OpenPGP key ", codeName(each.key_fingerprint)] : null]), { id: `deliveries${suffix}` }),
     more(view.deliveries_more),
     view.unconfirmed_deliveries.length ? el(heading, {}, "Unconfirmed uploads") : null,
     list(view.unconfirmed_deliveries.map((each) => ["Possibly sent to ", codeName(each.recipient), " on ", time(each.at), ", as ", codeName(each.to)]), { id: `unconfirmed${suffix}` }),

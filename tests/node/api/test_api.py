@@ -131,6 +131,7 @@ BRIDGE = [
     ("POST", "/v1/send-checks"),
     ("POST", "/v1/deliveries"),
     ("POST", "/v1/export-predictions"),
+    ("POST", "/v1/row-checks"),
     ("GET", "/v1/feeds"),
     ("GET", "/v1/attempts?asset=patients"),
     ("POST", "/v1/attempt-failures"),

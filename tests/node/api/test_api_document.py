@@ -70,6 +70,7 @@ NEVER_SUCCESSFUL = {
         "list-refreshes",
         "send-checks",
         "export-predictions",
+        "row-checks",
         "values",
         "challenges",
         "evidence",

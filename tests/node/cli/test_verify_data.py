@@ -11,6 +11,7 @@ import subprocess
 import sys
 import tarfile
 import threading
+import zipfile
 import zlib
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
@@ -25,6 +26,7 @@ import comity
 import simulated_windows
 from comity.node.cli.provenance import verify_table
 from comity.node.client import CodedReason, DiscardRequest, MaterializationRequest, NodeError, StartRequest
+from comity.node.client.file_layout import LAYOUT_MEDIA_TYPE
 from comity.steps.share_checks.file_checks import run_check_job
 from comity.steps.tables.formats import MEDIA_TYPES
 from command_line import run_comity
@@ -416,6 +418,50 @@ def test_large_file_can_be_read_from_pipe(north, level):
     delivery.file = pipe
     assert "rows" in delivery.verify()["checked"]
     writer.join()
+
+
+def build_zip(members, method=zipfile.ZIP_DEFLATED):
+    buffer = io.BytesIO()
+    with zipfile.ZipFile(buffer, "w", method) as archive:
+        for name, data in members.items():
+            archive.writestr(name, data)
+    return buffer.getvalue()
+
+
+@pytest.mark.usefixtures("_in_process_checks")
+def test_file_is_found_in_a_zip_file_by_its_contents(north):
+    delivery = export(north, "released")
+    data = delivery.file.read_bytes()
+    archive = build_zip({"same_size.csv": data[::-1], "in/any\x1b.name": data})
+    os.mkfifo(pipe := Path("pipe"))
+    threading.Thread(target=pipe.write_bytes, args=[archive], daemon=True).start()
+    delivery.file.write_bytes(archive)
+    for file in (pipe, delivery.file):
+        delivery.file = file
+        result = delivery.verify()
+        assert {"zip", "sha256", "rows", "masks"} <= result["checked"].keys()
+        assert "zip" in result["not_checked"]
+        assert "\x1b" not in result["checked"]["zip"]
+
+    for content, code in (
+        (build_zip({"a.csv": data[::-1], "b.csv": data + b"\n"}), "content_changed"),
+        (build_zip({"a.csv": data, "A.CSV": b"other"}), "data_not_comparable"),
+        (build_zip({"a.csv": data}, zipfile.ZIP_BZIP2), "data_not_comparable"),
+        (archive[:-30], "data_not_comparable"),
+    ):
+        delivery.file.write_bytes(content)
+        assert delivery.get_rejection_code() == code
+
+
+def test_only_the_hash_of_a_custom_layout_is_checked(north):
+    data = "Ä|1\r\n".encode("cp1252")
+    delivery = forge_delivery(north, data, media_type=LAYOUT_MEDIA_TYPE)
+    for content in (data, gzip.compress(data), build_zip({"a.txt": data})):
+        delivery.file.write_bytes(content)
+        result = delivery.verify()
+        assert (result["checked"].keys() - {"zip"}, "table" in result["not_checked"]) == ({"sha256"}, True)
+    delivery.file.write_bytes(data.replace(b"1", b"2"))
+    assert delivery.get_rejection_code() == "content_changed"
 
 
 def test_digest_is_checked_without_extras(north):

@@ -97,13 +97,9 @@ def test_ended_or_removed_recipient_stays_ended_until_the_file_is_edited(shop, m
 
 def test_only_changes_that_send_more_need_accepting(shop):
     Path("comity").mkdir()
-    for name in ("old", "new"):
-        Path(f"comity/{name}.asc").write_text(f"-----BEGIN PGP PUBLIC KEY BLOCK-----\r\n{name}\r\n")
-    base = build_entry("rxco", "rx", more='until = 2099-06-30\nencrypt_to = "old.asc"')
+    base = build_entry("rxco", "rx", more="until = 2099-06-30")
     start_project(shop, {"rx": PLAIN, "fit": PLAIN}, base)
     (published,) = read_recipients(shop).recipients
-    assert published.entry.encrypt_to.endswith("\nold")
-    assert send(shop, "rx", "out/rxco/a.csv") == ["destination_not_allowed"]
 
     for text in [
         base + FIT,
@@ -111,7 +107,7 @@ def test_only_changes_that_send_more_need_accepting(shop):
         base.replace("out/rxco", "out/elsewhere"),
         base.replace("customers.csv", "staff.csv"),
         base.replace("pharmacy", "coaching"),
-        base.replace("old.asc", "new.asc"),
+        base + 'max_shrink = "26%"\n',
         base.replace("exports/rx", "exports/fit"),
         base + 'lists = { "lists/opt_outs" = { file = "none.csv", id = "id" } }\n',
     ]:
