@@ -81,7 +81,8 @@ class UntracedModels:
         self._stored = set[str]()
         """The nodes whose values hooks may have stored in variables or files."""
 
-        for key, node in (manifest.get("functions") or {}).items():
+        functions: dict[str, Any] = manifest.get("functions") or {}
+        for key, node in functions.items():
             self._add(key, self._list_readable(node, node["raw_code"]))
         for key, node in manifest["nodes"].items():
             if node.get("language") == "python":

@@ -20,7 +20,13 @@ pytestmark = pytest.mark.slow
 FILTER = 'without_listed = { id = "lists/opt_outs" }'
 FEEDS = {"rxco": ["members", "claims"], "fitco": ["steps", "visits"], "mailco": ["letters"]}
 PURPOSES = {"rxco": "pharmacy", "fitco": "coaching", "mailco": "operations"}
-SWAPPED, OUTAGE, MISSED, BACKUP, RESTORE, RENEWAL, LAST_CONTRACT_DAY = 3, 6, 9, 12, 15, 19, 24
+SWAPPED = 3
+OUTAGE = 6
+MISSED = 9
+BACKUP = 12
+RESTORE = 15
+RENEWAL = 19
+LAST_CONTRACT_DAY = 24
 
 
 def build_recipients(locations, database, last_day):
