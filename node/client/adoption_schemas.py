@@ -126,6 +126,8 @@ class AdoptionCandidate:
     has_subject: bool = False
     """Whether the asset declares a data subject column, as a filter list does."""
     writes: WriteEvidence = field(default_factory=WriteEvidence)
+    relation: Relation | None = None
+    """For a dbt model, its table or view."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -92,6 +92,13 @@ class InputRelation:
     """The reasons to think that the data was written after this version's record."""
     is_valid: bool = False
     """Whether the version is still in `relation`, isn't blocked, and meets the current policy. Needs `with_permits`."""
+    rows: int = 0
+    """If the version is a view, the row count in its record. The remaining fields are also set only for a view."""
+    columns: list[str] = field(default_factory=list[str])
+    view_definition: str = ""
+    """As in `RelationBuild`."""
+    view_sources: list[str] = field(default_factory=list[str])
+    """The IDs of the assets that the view reads directly."""
 
     def find_generation(self, relation: Relation) -> int:
         """Return the version that a reader of `relation` can cite, or 0 if there is none."""

@@ -263,10 +263,12 @@ def list_view_sources(core: CoalitionCore, version: Version, known: KnownWrites)
 
 
 def is_known_view(core: CoalitionCore, version: Version) -> bool:
-    return _find_declared_sources(core, version, NO_KNOWN_WRITES) is not None
+    return find_declared_sources(core, version) is not None
 
 
-def _find_declared_sources(core: CoalitionCore, version: Version, known: KnownWrites) -> Sequence[str] | None:
+def find_declared_sources(
+    core: CoalitionCore, version: Version, known: KnownWrites = NO_KNOWN_WRITES
+) -> Sequence[str] | None:
     """Return the sources that a view's project declares, or `None` if the version isn't known to be a view."""
     is_own = version.member == core.identity.member
     facts = _find_facts(core, version) if is_own and version.body.content.bound_by else None
@@ -309,7 +311,7 @@ def _iter_changed_sources(
 
 def _find_direct_sources(core: CoalitionCore, view: Version, known: KnownWrites) -> dict[str, list[Version]]:
     """Map each asset that a view reads to the versions of it that the view's record lists. A table has no sources."""
-    if (declared := _find_declared_sources(core, view, known)) is None:
+    if (declared := find_declared_sources(core, view, known)) is None:
         return {}
     sources: dict[str, list[Version]] = {asset: [] for asset in declared}
     body = find_original_version(core, view).body
@@ -337,11 +339,29 @@ def _compare_source(
     if not latest:
         is_governed = any(is_asset_governed(each, asset) for each in core.coalitions.list_active_cores())
         return [], is_governed or bool(recorded)
-    if not {source.id for source in recorded} <= {source.id for _, source in latest}:
+    current = {source.id for _, source in latest}
+    for pair in latest:
+        current.update(each.id for each in _iter_remeasured_versions(*pair))
+    if not {source.id for source in recorded} <= current:
         return latest, True
     listed = {source.body.partition for source in recorded}
     unlisted = (pair for pair in latest if pair[1].body.partition not in listed)
     return latest, any(_is_written_after(pair, (core, view)) for pair in unlisted)
+
+
+def _iter_remeasured_versions(core: CoalitionCore, version: Version) -> Iterator[Version]:
+    """Yield the earlier versions of a view that adoptions have only measured again, newest first.
+
+    Such an adoption changes nothing for the views downstream, which already showed those rows.
+    """
+    if version.body.previous is None or not is_known_view(core, version):
+        return
+    while version.body.previous is not None and is_adopted(core, version.body):
+        replaced = core.record_set.get(version.body.previous, MaterializationRecord)
+        if replaced is None or replaced.body.content.columns != version.body.content.columns:
+            return
+        version = replaced
+        yield version
 
 
 def _has_unrecorded_lost_write(
@@ -358,6 +378,7 @@ def _is_written_after(source: tuple[CoalitionCore, Version], view: tuple[Coaliti
     The first adoption of the source isn't a change, so it doesn't matter which of the two was adopted first.
     """
     coalition, version = source
+    version = [version, *_iter_remeasured_versions(coalition, version)][-1]
     if version.body.previous is None and is_adopted(coalition, version.body):
         return False
     view_records = dict(list_records_across_coalitions(*view))

@@ -32,7 +32,12 @@ from comity.node.derived_state.assets import require_governance, resolve_asset_i
 from comity.node.derived_state.automation_credentials import find_preview_credential, get_default_environment
 from comity.node.derived_state.export_entries import is_explicit_export_decision, is_export_entry, is_retired
 from comity.node.derived_state.exports import has_exact_entry
-from comity.node.derived_state.record_gaps import find_record_gaps, has_record_gap, is_known_view
+from comity.node.derived_state.record_gaps import (
+    find_declared_sources,
+    find_record_gaps,
+    has_record_gap,
+    is_known_view,
+)
 from comity.node.derived_state.replaced_versions import ReplacedVersion
 from comity.node.derived_state.step_responses import build_outputs_from_claims
 from comity.node.derived_state.stricter_rules import find_outdated_columns
@@ -41,7 +46,7 @@ from comity.node.store.state_rows import DatasetRow, RelationRow, VersionRelatio
 from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.decision_inputs.column_classes import PERSONAL, PLAIN
 from comity.protocol.serialization.identifiers import PRODUCTION
-from comity.protocol.serialization.name_escaping import AssetName
+from comity.protocol.serialization.name_escaping import AssetName, unescape_column_name
 
 _UNCERTAIN_DEFINITION: Final = "uncertain"
 """Replaces the digest of a stored query that a build in audit mode may have changed. It matches no model's SQL."""
@@ -193,7 +198,7 @@ class RelationIndex:
             generation = _find_partition_generation(version, latest)
             earlier.append(EarlierBuild(build.relation, digest, is_equivalent, generation))
         previous = self._find_version(latest.body.previous) if with_permits and latest.body.previous else None
-        return InputRelation(
+        described = InputRelation(
             name.asset,
             name.partition,
             latest.records[0][1].id.hex(),
@@ -207,6 +212,15 @@ class RelationIndex:
             permits=list(_iter_permits(latest)) if with_permits else [],
             gaps=[gap.kind for gap in find_record_gaps(*latest.records[0])] if with_gaps else [],
             is_valid=with_permits and current is not None and _is_equivalent(latest, latest),
+        )
+        if (sources := find_declared_sources(*latest.records[0])) is None:
+            return described
+        return replace(
+            described,
+            rows=latest.body.content.rows,
+            columns=list(map(unescape_column_name, latest.body.content.columns)),
+            view_definition=current.view_definition if current else "",
+            view_sources=list(sources),
         )
 
     def _list_writes(self) -> list[RelationWrite]:

@@ -1,4 +1,7 @@
-"""Finds the recorded assets that an export's source may contain, from the locations that steps have reported."""
+"""Finds the recorded assets that an export's source may contain, from the locations that steps have reported.
+
+A source can also be the table of a governed dbt model that `comity adopt` found but couldn't record.
+"""
 
 from __future__ import annotations
 
@@ -7,9 +10,10 @@ from urllib.parse import unquote, urlsplit
 
 import msgspec
 
+from comity.node.client.problems import RequestRefusedError
 from comity.node.client.source_schemas import RecordedSource, SourceLookupRequest, SourceLookupResponse
 from comity.node.client.step_schemas import DatasetLocation
-from comity.node.client.stored_data_schemas import RelationBuild
+from comity.node.client.stored_data_schemas import Relation, RelationBuild
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import list_effective_heads
 from comity.node.derived_state.applied_lists import find_own_lists
@@ -25,6 +29,7 @@ def find_recorded_sources(core: CoalitionCore, request: SourceLookupRequest) -> 
 
     Raises:
         `RequestRefusedError`: if the locations can't be read, or an unavailable coalition may govern a match.
+            Also if the source is the table of a governed model that has no record.
     """
     exact: dict[str, DatasetLocation] = {}
     similar: dict[str, DatasetLocation] = {}
@@ -37,13 +42,53 @@ def find_recorded_sources(core: CoalitionCore, request: SourceLookupRequest) -> 
 
     def describe_all(matches: dict[str, DatasetLocation]) -> list[RecordedSource]:
         sources = (
-            _describe_asset(core, asset, f"{location.name} at {location.namespace}")
+            _describe_asset(core, asset, _format_location(location))
             for asset, location in sorted(matches.items())
         )
         return [source for source in sources if source is not None]
 
     named = [_describe_asset(core, resolve_asset_id(core, name)) for name in request.assets]
-    return SourceLookupResponse(describe_all(exact), describe_all(similar), named)
+    response = SourceLookupResponse(describe_all(exact), describe_all(similar), named)
+    # A namesake on another host may be a replica, unless the source is known to be a recorded asset.
+    namesakes = {} if response.exact or any(named) else similar
+    recorded = {source.location.casefold() for source in response.exact}
+    for asset, location in (namesakes | exact).items():
+        is_named = any(_has_same_name(location, dataset) for dataset in request.datasets)
+        if is_named and _format_location(location).casefold() not in recorded:
+            _require_record(core, asset, location)
+    return response
+
+
+def remember_unrecorded_table(
+    core: CoalitionCore, realm: str, asset: str, partition: str, relation: Relation
+) -> None:
+    """Save where adoption has found a dbt model without a record, so that it isn't exported as unknown data."""
+    state = core.coalitions.node_state
+    location = _convert_relation(relation)
+    row = DatasetRow(realm, asset, partition, location.namespace, location.name)
+    if state.find(DatasetRow, realm, asset, partition) != row:
+        state.save(row)
+
+
+def _require_record(core: CoalitionCore, asset: str, location: DatasetLocation) -> None:
+    is_governed = any(is_asset_governed(each, asset) for each in core.coalitions.list_active_cores())
+    if is_governed and _describe_asset(core, asset) is None:
+        name = format_local_asset_name(core, asset)
+        message = (
+            f"The source is, or reads, a table with the name of the governed asset {name}"
+            f" ({_format_location(location)}). That asset has no record, so its classes are unknown."
+        )
+        hint = f"Build {name} in a governed run, and export it again."
+        raise RequestRefusedError("source_ambiguous", message, 409, hint)
+
+
+def _format_location(location: DatasetLocation) -> str:
+    return f"{location.name} at {location.namespace}"
+
+
+def _convert_relation(relation: Relation) -> DatasetLocation:
+    namespace = f"duckdb://{unquote(urlsplit(relation.file).path)}" if relation.file else relation.warehouse
+    return DatasetLocation(namespace, relation.name)
 
 
 def _iter_recorded_locations(core: CoalitionCore) -> Iterator[tuple[str, DatasetLocation]]:
@@ -53,11 +98,7 @@ def _iter_recorded_locations(core: CoalitionCore) -> Iterator[tuple[str, Dataset
     for dataset in state.find_all(DatasetRow, realm):
         yield dataset.asset, DatasetLocation(dataset.namespace, dataset.name)
     for row in state.find_all(RelationRow, realm):
-        relation = msgspec.json.decode(row.build, type=RelationBuild).relation
-        namespace = (
-            f"duckdb://{unquote(urlsplit(relation.file).path)}" if relation.file else relation.warehouse
-        )
-        yield row.asset, DatasetLocation(namespace, relation.name)
+        yield row.asset, _convert_relation(msgspec.json.decode(row.build, type=RelationBuild).relation)
 
 
 def _get_scheme(location: DatasetLocation) -> str:

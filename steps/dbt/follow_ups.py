@@ -29,6 +29,7 @@ from comity.node.client.subject_client import fetch_permit_values
 from comity.protocol.bodies.stops import MODEL_SKIPPED
 from comity.protocol.decision_inputs.value_obligations import CLASS_KEYS
 from comity.protocol.serialization.name_escaping import AssetName, AssetPartitionKey, escape_asset_name
+from comity.steps.dbt.plan import ModelResult
 from comity.steps.engines.lost_classes import (
     compute_column_key_hex,
     compute_matching_hex_keys,
@@ -58,15 +59,22 @@ class FollowUpRequest:
     """A dbt process's request for the changes to its plan since `revision`.
 
     If `traced` has models, keyed by unique ID, the step first requests a follow-up decision with their sources.
+    `changed_views` has the current content of the inputs that the step must record again before any model is built.
+    `exports` has the unique IDs of the unselected exports whose recorded permits dbt needs.
     """
 
     revision: int
     traced: SourcesByModel
+    changed_views: list[ModelResult] = field(default_factory=list[ModelResult])
+    exports: list[str] = field(default_factory=list[str])
 
 
 @dataclass(frozen=True, slots=True)
 class FollowUpResponse:
-    """What follow-up decisions have changed in a `DbtPlan`. Each field is as in that class."""
+    """What follow-up decisions have changed in a `DbtPlan`. Each field is as in that class.
+
+    The response to a request for `exports` has only their permits, in `models`.
+    """
 
     revision: int
     models: dict[str, PermittedOutput] = field(default_factory=dict[str, PermittedOutput])

@@ -22,6 +22,7 @@ from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.dbt import error_hints
 from comity.steps.dbt.backups import list_backups, require_private_backups
 from comity.steps.dbt.built_relation import open_relation
+from comity.steps.dbt.changed_views import list_read_views, measure_changed_view
 from comity.steps.dbt.error_hints import BuiltColumns
 from comity.steps.dbt.existing_relation import (
     StoredQuery,
@@ -30,6 +31,7 @@ from comity.steps.dbt.existing_relation import (
     require_permitted_existing_rows,
 )
 from comity.steps.dbt.exports import describe_model_columns, require_no_pii_in_query
+from comity.steps.dbt.exposed_views import drop_if_exposing, list_exposing_views
 from comity.steps.dbt.follow_ups import FollowUpRequest, FollowUpResponse, SourcesByModel
 from comity.steps.dbt.input_versions import InputVersions
 from comity.steps.dbt.kept_tables import require_current_rows
@@ -185,6 +187,20 @@ class PermitEnforcer:
             self._report_problem(model, problem)
         names = [AssetName.from_id(self._plan.models[model].asset).path for model in models]
         return f"Cannot build {format_truncated_list(names)}. {problem.message}"
+
+    def on_before_models(self, adapter: Any, selected: Iterable[str]) -> None:
+        """Have the step record the unselected views whose rows have changed, or else stop their readers."""
+        readers = (self._plan.models.keys() & selected) - self._plan.stopped.keys()
+        changed = list[ModelResult]()
+        for key in list_read_views(self._plan, self._manifest, readers):
+            with adapter.connection_named("comity"):
+                view = DbtModel(adapter, self._manifest.nodes[key], {})
+                changed += filter(None, [measure_changed_view(self._plan, view)])
+        if not changed:
+            return
+        request = FollowUpRequest(self._plan.revision, {}, changed)
+        response = self._follow_up(request) if self._follow_up is not None else None
+        self._plan.stopped.update(response.stopped if response else dict.fromkeys(readers, _STEP_ENDED))
 
     def on_before_build(self, model: DbtModel) -> None:
         """Restrict a model's query to its permit before dbt builds it.
@@ -421,11 +437,35 @@ class PermitEnforcer:
         with_values = replace(self._plan.models[model.id], values=self._plan.values)
         if copied := self._untraced.remove_copies_after_build(model, with_values):
             raise self._record_refusal(model, copied)
-        if copies := self._untraced.find_internal_copies(model, with_values):
+        copies = self._untraced.find_internal_copies(model, with_values)
+        self._check_exposing_views(model, has_copies=bool(copies))
+        if copies:
             cause = describe_copies(copies)
             self._declare_built_columns(model, UndeclaredSourcesError(cause, annotate_copies(copies)))
             state.warnings.append(f"{with_values.asset}: {cause.message}")
         self._report_build(model, self._check_with_follow_ups(model))
+
+    def _check_exposing_views(self, model: DbtModel, *, has_copies: bool) -> None:
+        """Drop the export views that show a built model's copies of personal values."""
+        if not self._untraced.has_untraced_values(model):
+            return
+        views = list_exposing_views(self._plan, self._manifest, model)
+        permits = self._plan.models
+        unselected = [view.id for view in views if view.id not in permits]
+        if unselected and self._follow_up is not None:
+            response = self._follow_up(FollowUpRequest(self._plan.revision, {}, exports=unselected))
+            permits = permits | (response.models if response else {})
+        problems = list[CodedReason]()
+        for view in views:
+            if view.id in unselected:
+                problems += filter(None, [drop_if_exposing(self._untraced, view, permits.get(view.id))])
+            # A selected export fails in its own build, unless dbt skips it, for example after a failed test.
+            elif has_copies and (cause := drop_if_exposing(self._untraced, view, permits[view.id])):
+                self._states[model.id].warnings.append(cause.message)
+        if problems:
+            self._results.append_replaced_model(model.id)
+            others = [problem.message for problem in problems[1:]]
+            raise self._record_refusal(model, problems[0], *others, _UNRECORDED_NOTE)
 
     def _check_with_follow_ups(self, model: DbtModel) -> MeasuredVersion:
         while True:

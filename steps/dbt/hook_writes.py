@@ -11,10 +11,10 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, Final
 
-from comity.libraries.sql_tracing.dbt_manifest import list_direct_inputs
 from comity.node.client import CodedReason
 from comity.node.client.relation_schemas import RelationsResponse
 from comity.node.client.stored_data_schemas import EXPORT_PROTECTION
+from comity.steps.dbt.exposed_views import list_shown_nodes
 from comity.steps.dbt.hook_sql import find_hook_targets, may_write
 from comity.steps.dbt.internals import get_task_adapter
 from comity.steps.dbt.model import get_dbt_error_class
@@ -68,16 +68,7 @@ class _WriteCheck:
             if is_export:
                 self.enforced.add(key)
         exports = sorted(self.enforced | (self._predicted & manifest.nodes.keys()))
-        self._tables = [(key, table) for key in exports for table in self._iter_shown_tables(key)]
-
-    def _iter_shown_tables(self, export: str) -> Iterator[Any]:
-        """Yield an export's node and, if it is a view, the tables whose rows it shows."""
-        queue = [export]
-        for key in queue:
-            node = self._manifest.nodes.get(key) or self._manifest.sources[key]
-            yield node
-            if node.config.get("materialized") == "view":
-                queue.extend(set(list_direct_inputs(self._manifest.flat_graph, key)).difference(queue))
+        self._tables = [(key, table) for key in exports for table in list_shown_nodes(manifest, key)]
 
     def on_statement(self, original: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
         # dbt names a connection after the node that it runs.

@@ -14,6 +14,12 @@ from comity.node.client import InputSpec
 from comity.node.client.relation_schemas import InputRelation
 from comity.node.client.stored_data_schemas import BLOCKING_GAPS, Relation
 from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS
+from comity.steps.dbt.changed_views import (
+    describe_changed_view,
+    explain_unadoptable_view,
+    list_read_views,
+    measure_changed_view,
+)
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.plan import DbtPlan
 from comity.steps.dbt.relation_content import hash_model_table
@@ -25,7 +31,7 @@ from comity.steps.dbt.relations import (
     point_node_at,
     resolve_attached_relation,
 )
-from comity.steps.tables.formats import build_unwritable_error
+from comity.steps.tables.formats import UnwritableError, build_unwritable_error
 
 
 class InputVersions:
@@ -102,6 +108,11 @@ class InputVersions:
                     raise build_unwritable_error(
                         "content_changed", problem, f"Select {recorded.asset} in the same run."
                     )
+        for key in list_read_views(self._plan, self._manifest, [model.id]):
+            recorded = self._plan.inputs[key][0]
+            changed = measure_changed_view(self._plan, DbtModel(model.adapter, self._manifest.nodes[key], {}))
+            if changed and (reason := explain_unadoptable_view(recorded, changed)):
+                raise UnwritableError(describe_changed_view(recorded.asset, reason))
 
     def _list_view_sources(self, unique_id: str) -> set[str]:
         """Return the nodes that a view reads, directly or through other views. The set is empty for a table."""

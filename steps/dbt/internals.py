@@ -54,7 +54,7 @@ REQUIRED_DBT_APIS: Final = {
         "MicrobatchBatchRunner._execute_model(self, model, context, ...)",
         "MicrobatchModelRunner.execute(self, model, ...)",
         "MicrobatchModelRunner.get_batches(self, model)",
-        "RunTask.before_run(self, ...)",
+        "RunTask.before_run(self, adapter, selected_uids, ...)",
         "RunTask.after_run(self, ...)",
     ),
     "dbt.task.runnable": (
@@ -121,6 +121,10 @@ class ModelEnforcer(Protocol):
 
     def check_selection(self, manifest: Any, selected: Mapping[str, Relation]) -> str:
         """Return the reason why dbt must not build these models, or `""`. No statement or hook has run yet."""
+        ...
+
+    def on_before_models(self, adapter: Any, selected: Iterable[str]) -> None:
+        """Check the inputs of the selected nodes. The `on-run-start` hooks have run, but no node has."""
         ...
 
     def on_before_test(self, test: DbtModel) -> None:
@@ -342,6 +346,11 @@ def install_enforcement_hooks(enforcer: ModelEnforcer) -> None:
         descendants: set[str] = selector.full_graph.select_children(excluded)
         return selected - excluded - descendants
 
+    def check_inputs(original: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
+        status = original()
+        enforcer.on_before_models(get_task_adapter(arguments["self"]), arguments["selected_uids"])
+        return status
+
     def build_model(original: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
         model = DbtModel(arguments["self"].adapter, arguments["model"], arguments["context"])
         try:
@@ -391,6 +400,7 @@ def install_enforcement_hooks(enforcer: ModelEnforcer) -> None:
         "mark_node_as_skipped",
         functools.partial(_report_canceled_node, enforcer),
     )
+    patch_method(run.RunTask, "before_run", check_inputs)
     patch_method(run.ModelRunner, "_execute_model", build_model)
     patch_method(run.MicrobatchBatchRunner, "_execute_model", build_model)
     patch_method(run.MicrobatchModelRunner, "execute", build_batches)

@@ -31,15 +31,15 @@ _INTEGER_CHARS_MAX: Final = 40
 """The length of the longest 128-bit integer, including its sign."""
 
 
-def hash_model_table(model: DbtModel) -> MeasuredVersion | None:
-    """Hash a model's existing table as a build would, or return `None` if it can't be read."""
+def hash_model_table(model: DbtModel, *, should_hash: bool = True) -> MeasuredVersion | None:
+    """Hash a model's existing table as a build would, or only count its rows. Return `None` if it can't be read."""
     with (
         suppress(EngineFailedError),
         model.engine.translate_errors(f"Cannot read {model.name}", hide_values=True),
         model.read_committed_state(),
     ):
         model.engine.start_snapshot(model.name)
-        return measure_relation(model.engine, model.name, should_hash=True, can_load=model.is_local)
+        return measure_relation(model.engine, model.name, should_hash=should_hash, can_load=model.is_local)
     return None
 
 

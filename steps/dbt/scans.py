@@ -17,6 +17,7 @@ from comity.protocol.bodies.engine_media_types import (
     is_engine_table,
 )
 from comity.steps.dbt.built_relation import BuiltRelation
+from comity.steps.dbt.changed_views import digest_view_definition
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.plan import ModelResult
 from comity.steps.dbt.relation_content import measure_relation
@@ -103,10 +104,11 @@ def describe_content(
     definition: str = "",
 ) -> ModelResult:
     """Report a checked model's content and location. `definition` is as in `RelationBuild`."""
+    build = describe_build(model.relation, model.id, permitted, [*content.columns, *withheld], definition)
     return replace(
         ModelResult.from_content(model.id, content),
         columns=list(find_allowed_columns(content.columns, permitted, model.engine.fold_case).values()),
         columns_withheld=sorted(withheld),
         dataset=model.dataset,
-        build=describe_build(model.relation, model.id, permitted, [*content.columns, *withheld], definition),
+        build=replace(build, view_definition=digest_view_definition(model)),
     )

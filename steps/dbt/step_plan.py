@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import secrets
 import shutil
 import sys
@@ -30,6 +31,7 @@ from comity.node.client.relation_schemas import InputRelation, RelationsRequest,
 from comity.node.client.stored_data_client import fetch_relations
 from comity.node.client.stored_data_schemas import PartitionName
 from comity.protocol.serialization.name_escaping import AssetName
+from comity.steps.dbt.changed_views import describe_changed_view
 from comity.steps.dbt.follow_up_channel import FollowUpServer
 from comity.steps.dbt.follow_ups import (
     FollowUpRequest,
@@ -38,8 +40,9 @@ from comity.steps.dbt.follow_ups import (
     describe_failure,
     request_follow_up,
 )
-from comity.steps.dbt.plan import DbtGuard, DbtPlan, ModelResultsFile, write_plan
+from comity.steps.dbt.plan import DbtGuard, DbtPlan, ModelResult, ModelResultsFile, write_plan
 from comity.steps.dbt.remembered_lineage import fetch_model_lineage, list_model_codes, save_model_lineage
+from comity.steps.dbt.view_adoption import adopt_views
 from comity.steps.lifecycle.errors import StepError, StepRefused, translate_node_error
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.node_access.retrying_client import RetryingClient
@@ -171,7 +174,11 @@ class StepPlan:
     ) -> FollowUpResponse:
         """Request a follow-up decision if dbt has traced new sources, and return the terms that dbt lacks."""
         with self.lock:
+            if request.exports:
+                return FollowUpResponse(request.revision, self._fetch_recorded_permits(step, request.exports))
             failed = self._request_decision(step, log, request.traced) if request.traced else {}
+            if request.changed_views:
+                failed |= self._cite_current_views(step, log, request.changed_views)
             if request.revision == self.plan.revision:
                 return FollowUpResponse(request.revision, stopped=failed)
             models: dict[str, PermittedOutput] = {}
@@ -180,6 +187,55 @@ class StepPlan:
                     models[model] = self.plan.models[model]
             values = next((output.values for output in step.list_unrecorded_outputs().values()), None)
             return FollowUpResponse(self.plan.revision, models, self.plan.stopped | failed, values)
+
+    def _fetch_recorded_permits(self, step: StepLifecycle, models: list[str]) -> dict[str, PermittedOutput]:
+        """Return the export permits of some models' latest records. A worker's token may not cover them."""
+        ids = {self.plan.names[model]: model for model in models}
+        request = RelationsRequest(inputs=list(map(PartitionName, ids)), with_permits=True)
+        permits = dict[str, PermittedOutput]()
+        with suppress(StepError):
+            for recorded in fetch_step_relations(step, request).inputs:
+                for permitted in map(step.exports.apply_local_settings, recorded.permits):
+                    if permitted.export is not None:
+                        permits[ids[recorded.asset]] = permitted
+        return permits
+
+    def _cite_current_views(
+        self, step: StepLifecycle, log: Callable[[str, int], None], views: list[ModelResult]
+    ) -> dict[str, CodedReason]:
+        """Record changed views again and continue under a permit that cites them. Return the models that must stop."""
+        measured = {self.plan.names[view.model]: view for view in views}
+        request = RelationsRequest(inputs=list(map(PartitionName, measured)), with_gaps=True)
+        try:
+            latest = {each.asset: each for each in fetch_step_relations(step, request).inputs}
+            problems = adopt_views(step, measured, latest)
+            current = [
+                each for each in fetch_step_relations(step, request).inputs if each.asset not in problems
+            ]
+            if current:
+                step.cite_input_versions({(each.asset, ""): each.generation for each in current})
+        except StepError as error:
+            # The step has given up its earlier permit, so no model may use it.
+            text = f"A view that this run reads has new rows, so the run needed a new decision. {error}"
+            cause = CodedReason(next(iter(error.codes), "content_changed"), message=text)
+            stopped = dict.fromkeys(self.plan.models, cause)
+            self.plan = replace(self.plan, stopped=stopped | self.plan.stopped)
+            return stopped
+        for each in current:
+            log(
+                f"The view {each.asset} has new rows, so it was recorded again without a build.", logging.INFO
+            )
+        inputs = {measured[each.asset].model: [each] for each in current}
+        self.plan = replace(self.plan, inputs=self.plan.inputs | inputs)
+
+        # The new start may have refused more models.
+        stopped = dict(self.plan.stopped)
+        # A waiver accepts an input that may differ from its record.
+        for name in () if step.input_facts.is_waived else problems:
+            for spec in step.request.outputs:
+                if spec.asset in self.ids and (spec.reads is None or name in spec.reads):
+                    stopped[self.ids[spec.asset]] = describe_changed_view(name, problems[name])
+        return stopped
 
     def list_overwritten(self) -> list[str]:
         """Return the assets whose tables dbt has replaced, but whose follow-up decisions haven't been granted."""

@@ -78,6 +78,9 @@ class UntracedValues:
             readable |= upstream
         return readable | find_dbt_ancestors(self._manifest.flat_graph, marked)
 
+    def has_untraced_values(self, model: DbtModel) -> bool:
+        return bool(self._find_readable(model))
+
     def _may_keep_unrecorded_rows(self, model: DbtModel) -> bool:
         return model.id in self._overwritten and model.materialized not in ("table", "view", "seed")
 
@@ -115,7 +118,7 @@ class UntracedValues:
             return
         try:
             self.require_no_copies(model, permitted, model.subquery)
-        except _CopyError:
+        except CopyError:
             self._with_copies.add(model.id)
             raise
 
@@ -203,7 +206,7 @@ class UntracedValues:
             ) from None
         if reasons:
             hint = " If the copy is a mistake, correct that code and rebuild its model instead."
-            raise _CopyError(build_personal_data_error(reasons, permitted, hint).cause)
+            raise CopyError(build_personal_data_error(reasons, permitted, hint).cause)
 
     def _iter_input_columns(self, model: DbtModel, readable: set[str]) -> Iterator[InputColumn]:
         """Yield the personal columns that untraced code can read, and the columns that could explain a match."""
@@ -233,7 +236,7 @@ class UntracedValues:
                     yield _open_column(model.engine, table, name, node.name, "")
 
 
-class _CopyError(UnwritableError):
+class CopyError(UnwritableError):
     """An export contains the values of a personal column."""
 
 

@@ -195,6 +195,7 @@ class _Adoption:
             has_other_columns=selected in self.reshaped,
             has_subject=stored.is_readable and bool(asset.subject),
             writes=self.project.collect_write_evidence(selected),
+            relation=stored.dbt_relation,
         )
 
     def request_and_record(self, partitions: Sequence[SelectedPartition]) -> None:

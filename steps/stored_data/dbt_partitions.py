@@ -59,6 +59,10 @@ class DbtPartition(StoredPartition):
         return [*backups, *(backup for backup in others if backup not in backups)]
 
     @property
+    def dbt_relation(self) -> Relation:
+        return self.table.relation
+
+    @property
     def relation_keys(self) -> Sequence[str]:
         return [table.relation.key for table in (self.table, self.other) if table]
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, ClassVar, Final
 
 from comity.node.client import PermittedOutput
 from comity.node.client.adoption_schemas import LatestRecord
+from comity.node.client.stored_data_schemas import Relation
 from comity.protocol.bodies.engine_media_types import is_engine_table
 from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS
 from comity.steps.enforcement.checking import TableToCheck, require_within_permit
@@ -69,6 +70,11 @@ class StoredPartition:
     def backups(self) -> Sequence[Backup]:
         """The backups of withheld data that belong to the table's schema."""
         return ()
+
+    @property
+    def dbt_relation(self) -> Relation | None:
+        """The table or view that contains the data, if it is a dbt model's."""
+        return None
 
     @property
     def relation_keys(self) -> Sequence[str]:

@@ -32,6 +32,7 @@ from comity.node.derived_state.record_gaps import (
     remember_lost_writes,
 )
 from comity.node.derived_state.replaced_versions import ReplacedVersion, find_partner_writer
+from comity.node.derived_state.source_lookup import remember_unrecorded_table
 from comity.node.derived_state.versions import find_original_version, is_adopted
 from comity.node.node_dir.node_directory import NodeDirectory
 
@@ -91,6 +92,8 @@ class AdoptionPlanner:
         if reason := self._explain_rollback(asset, candidate, replaced):
             return AdoptionPlan("rebuild", reason)
         if replaced is None:
+            if candidate.relation is not None:
+                remember_unrecorded_table(core, self._realm, asset, candidate.partition, candidate.relation)
             is_lost = (asset, candidate.partition) in known.lost_writes
             reason = f"A restore lost the record of its latest write. {_REBUILD}" if is_lost else ""
         else:

@@ -1,0 +1,185 @@
+"""Tests the builds that read or change a view without selecting it."""
+
+import json
+from contextlib import closing
+
+import dagster as dg
+import psycopg2
+import pytest
+
+from dbt_locations import build_dbt_definitions
+from dbt_processes import DBT, run_dbt
+from dbt_shop import select
+from postgresql_server import run_postgresql
+from study_coalitions import build_policy_toml
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("ignore::dagster.BetaWarning", "ignore::dagster.PreviewWarning"),
+]
+
+PEOPLE = "{{ source('crm', 'people') }}"
+VIEW = "{{ config(materialized='view') }} "
+CLASSES = '[column_classes]\npersonal = ["last_name"]\n'
+ENTRIES = {
+    "*/feed": 'outgoing\nkeep = ["id", "plan"]',
+    "*/masked": 'internal\nmask = { plan = "hidden" }',
+    "*/*": "internal",
+}
+COPY = "update {{ this }} as own set plan = last_name from raw.people where people.id = own.id"
+
+
+def load_people(shop, count):
+    shop.query(
+        "create schema if not exists raw; create or replace table raw.people as select i as id, 'annual' as plan,"
+        f" 'Zorb' || translate((i * 7919)::text, '0123456789', 'abcdefghij') as last_name from range({count}) t(i)"
+    )
+
+
+@pytest.fixture
+def crm(shop):
+    load_people(shop, 60)
+    source = {"name": "crm", "schema": "raw", "tables": [{"name": "people"}]}
+    (shop.folder / "models/sources.yml").write_text(json.dumps({"sources": [source]}))
+    for name in ("models/repeat_buyers.sql", "models/schema.yml", "seeds/customers.csv"):
+        (shop.folder / name).unlink()
+    shop.write("macros", require_comity="{% macro require_comity() %}{% endmacro %}")
+    shop.start(policy='closed = ["outgoing"]\n' + build_policy_toml(ENTRIES, more=CLASSES))
+    return shop
+
+
+def build(shop, runner, *models):
+    """Build some models, and return whether all of them succeeded."""
+    if runner == "command":
+        return not shop.dbt("run", "--select", *models).status
+    run_dbt([DBT, "parse", "--quiet"], shop.folder).check_returncode()
+    job = shop.govern(build_dbt_definitions(shop.folder / "target/manifest.json", "run"))
+    keys = list(map(dg.AssetKey, models))
+    return job.execute_in_process(asset_selection=keys, raise_on_error=False).success
+
+
+def read_lineage(shop, asset):
+    return {version["actuation"]: version for version in shop.node.reader().get_lineage(asset)["actuations"]}
+
+
+@pytest.mark.parametrize("runner", ["command", "dagster"])
+def test_table_cites_the_current_rows_of_a_view_over_a_reloaded_source(crm, runner):
+    crm.write(
+        staged=f"{VIEW} select id, plan, last_name as holder from {PEOPLE}",
+        joined=select("staged", materialized="view"),
+        mart=select("staged"),
+        feed="select id, plan from {{ ref('joined') }}",
+    )
+    crm.dbt("run").expect(0)
+    built = crm.node.get_latest_version("staged")
+    assert build(crm, runner, "mart")
+    assert crm.node.get_latest_version("staged") == built
+
+    load_people(crm, 70)
+    assert build(crm, runner, "mart")
+
+    staged = crm.node.get_latest_version("staged")
+    lineage = read_lineage(crm, "mart")
+    assert staged["rows"] == 70
+    assert staged["digest"] == crm.node.get_latest_version("mart")["digest"]
+    assert lineage[staged["actuation"]]["adopted"]
+    assert not lineage[built["actuation"]]["adopted"]
+    assert "personal" in json.dumps(crm.node.comity("why", "mart.holder"))
+    # The new version of `staged` doesn't outdate the view over it.
+    assert build(crm, runner, "feed")
+    assert crm.node.get_latest_version("joined")["rows"] == 70
+
+
+def test_postgresql_view_is_recorded_again_and_a_dropped_export_view_stops_nothing(crm):
+    crm.write(
+        staged=f"{VIEW} select id, plan from {PEOPLE}",
+        members=select("staged", post_hook="update {{ this }} set plan = 'monthly'"),
+        feed=select("members", materialized="view"),
+    )
+    with run_postgresql("UTC") as url:
+        login = {"host": url.partition("host=")[2], "dbname": "postgres", "user": "comity"}
+        target = login | {"type": "postgres", "password": "-", "port": 5432, "schema": "public"}
+        profile = {"shop": {"target": "prod", "outputs": {"prod": target}}}
+        (crm.folder / "profiles.yml").write_text(json.dumps(profile))
+        with closing(psycopg2.connect(**login)) as connection, connection.cursor() as cursor:
+            connection.autocommit = True
+            cursor.execute("create schema raw; create table raw.people as select 1 as id, 'annual' as plan")
+            crm.dbt("run").expect(0)
+            cursor.execute("insert into raw.people values (2, 'annual')")
+            crm.dbt("run", "--select", "members").expect(0)
+
+    staged = crm.node.get_latest_version("staged")
+    assert staged["rows"] == 2
+    assert staged["actuation"] in read_lineage(crm, "members")
+
+
+def test_changed_view_that_needs_a_build_stops_only_its_readers(crm):
+    views = dict.fromkeys(("masked", "replaced", "staged"), f"{VIEW} select id, plan from {PEOPLE}")
+    readers = {f"of_{name}": select(name) for name in views}
+    crm.write(**views, **readers)
+    crm.dbt("run").expect(0)
+    load_people(crm, 70)
+    crm.query("create or replace view replaced as select id, last_name as plan from raw.people")
+
+    refused = crm.dbt("--json", "run", "--select", *readers)
+
+    refused.expect(1, of_masked="error", of_replaced="error", of_staged="success")
+    assert refused.report["models"]["of_masked"]["causes"] == ["content_changed"]
+    assert [crm.node.get_latest_version(name)["rows"] for name in views] == [60, 60, 70]
+    crm.node.comity("audit-mode", "start", *readers)
+    crm.dbt("run", "--select", *readers).expect(0)
+    rows = crm.node.comity("audit-mode", "report")["observations"]
+    predicted = {row["asset"].partition("/")[2] for row in rows if row["code"] == "content_changed"}
+    assert predicted == {"of_masked", "of_replaced"}
+    crm.node.comity("audit-mode", "end", *readers)
+    crm.dbt("run", "--select", "masked", "replaced", *readers).expect(0)
+
+
+@pytest.mark.parametrize("runner", ["command", "dagster"])
+def test_unselected_export_view_is_dropped_if_a_hook_copies_personal_values_behind_it(crm, runner):
+    def write_members(hook):
+        crm.write(members=f"{{{{ config(post_hook={hook!r}) }}}} select id, plan from {PEOPLE}")
+
+    write_members("update {{ this }} set plan = 'monthly'")
+    crm.write(feed=select("members", materialized="view"))
+    crm.dbt("run").expect(0)
+    assert build(crm, runner, "members")
+    assert crm.query("select distinct plan from feed") == [("monthly",)]
+
+    write_members(COPY)
+    is_built = build(crm, runner, "members")
+
+    assert crm.query("select view_name from duckdb_views() where not internal") == []
+    assert not is_built
+    write_members("update {{ this }} set plan = 'monthly'")
+    assert build(crm, runner, "members", "feed")
+
+
+def test_selected_export_view_is_dropped_even_if_a_failed_test_makes_dbt_skip_it(crm):
+    members = f"select id, plan from {PEOPLE}"
+    crm.write(members=members, feed=select("members", materialized="view"))
+    crm.dbt("run").expect(0)
+    crm.write(members=f"{{{{ config(post_hook={COPY!r}) }}}} {members}")
+    crm.write("tests", has_no_rows=select("members"))
+
+    crm.dbt("build").expect(1, members="success", feed="skipped")
+
+    assert crm.query("select view_name from duckdb_views() where not internal") == []
+
+
+def test_table_that_adoption_skipped_is_not_exported_as_an_unrecorded_source(crm, tmp_path):
+    crm.write(members=f"{{{{ config(post_hook={COPY!r}) }}}} select id, plan from {PEOPLE}")
+    run_dbt([DBT, "run", "--quiet"], crm.folder).check_returncode()
+    assert crm.node.comity("adopt", "members", "--dbt", crm.folder, status=None)["adopted"] == []
+    crm.query("create view wrapped as from members")
+
+    def export(table):
+        source = ("--from", crm.folder / "shop.duckdb", "--table", table)
+        return str(crm.node.comity("export", "feed", *source, "--to", tmp_path / "feed.csv", status=None))
+
+    for table in ("members", "wrapped"):
+        report = export(table)
+        assert not (tmp_path / "feed.csv").exists()
+        assert "source_ambiguous" in report
+    crm.dbt("run").expect(0)
+    assert "personal_kept" in export("members")
