@@ -106,6 +106,7 @@ MISTAKE_EPISODES = {
     "mid-run-policy": "mistake=mid_run_policy,runner=exec,store=csv,result=csv_file,restriction=opt_out",
     "swapped-destination": "mistake=swapped_destination,runner=export,store=csv,result=csv_file,feeds=to",
     "shared-purpose": "mistake=shared_purpose,runner=export,store=csv,result=csv_file,feeds=all,governed_by=joint",
+    "swapped-zip": "mistake=swapped_destination,runner=export,store=csv,result=csv_file,feeds=recipient",
 }
 PROJECT_EPISODES = {
     "renamed_export": "runner=dagster",

@@ -21,6 +21,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.derived_state import recipients
 from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.derived_state.export_attempts import list_attempts, list_feed_statuses
+from comity.node.derived_state.sequence_numbers import compute_next_sequences
 from comity.node.intents.execution import recipient_publishing
 from comity.node.intents.execution.attempt_reports import fail_attempt
 from comity.protocol.serialization.identifiers import PRODUCTION
@@ -81,11 +82,13 @@ async def report_attempt_failure(at: NodeContextParam, body: AttemptFailureReque
 
 
 def _describe_recipients(core: CoalitionCore) -> RecipientsResponse:
+    published = recipients.list_recipients(core)
     return RecipientsResponse(
-        recipients.list_recipients(core),
+        published,
         list_feed_statuses(core),
         recipients.list_unknown_periods(core),
         recipients.format_today(core),
+        compute_next_sequences(core, published),
     )
 
 
@@ -97,5 +100,8 @@ def _describe_recipients_in_scope(at: RequestContext) -> RecipientsResponse:
     for each in response.recipients:
         files = [feed for feed in each.entry.files if recipients.get_feed_asset(at.core, feed) in assets]
         if files:
-            visible.append(replace(each, entry=replace(each.entry, files=files)))
-    return replace(response, recipients=visible, feeds=feeds)
+            entry = replace(each.entry, files=files)
+            visible.append(replace(each, entry=entry, has_hidden_files=entry != each.entry))
+    keys = {each.entry.key for each in visible}
+    numbers = {key: number for key, number in response.next_sequences.items() if key in keys}
+    return replace(response, recipients=visible, feeds=feeds, next_sequences=numbers)

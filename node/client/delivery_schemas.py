@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final
 
+from comity.libraries.openpgp import KeyDetails
+
 DBT_ORCHESTRATOR: Final = "dbt"
 """The orchestrator in the intents of `comity dbt`."""
 EXPORT_ORCHESTRATOR: Final = "comity-export"
@@ -27,6 +29,10 @@ class ExportRoute:
     """Whether the CSV file is compressed during the upload, so that its bytes differ from the recorded ones."""
     source_rows: int | None = None
     """The number of rows in the source. It is counted only if it has no record and the export needs approval."""
+    key: KeyDetails | None = None
+    """The OpenPGP key to which the job encrypts the file."""
+    name_in_zip: str = ""
+    """The file's name within the ZIP file at `destination`, if it is sent in one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +70,12 @@ class SendCheckRequest:
     """The ID of the job's run, which the node saves with the attempt."""
     date: str = ""
     """The date that the job used in the file's name, as `YYYY-MM-DD`, if it sends a recipient's feed."""
+    sequence: int = 0
+    """The sequence number that the job used in the delivery's names, or 0."""
+    min_rows: int = 0
+    """The fewest rows that may be sent. A higher minimum in the feed's entry still applies."""
+    max_shrink: int | None = None
+    """The percentage of the last delivery's rows that may be missing. It replaces the limit in the feed's entry."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,19 +5,18 @@ A *recipient* is an outside party that gets files and runs no node. A *feed* is 
 
 from __future__ import annotations
 
-import re
 from dataclasses import dataclass, field
-from datetime import date
 from typing import Final, Literal, TypeAlias
 
-from comity.protocol.errors import ConfigError
+from comity.libraries.openpgp import KeyDetails
+from comity.node.client.file_layout import FileLayout
+from comity.node.client.file_names import has_sequence
 
 RECIPIENTS_FILE: Final = "recipients.toml"
 FILE_BYTES_MAX: Final = 4 * 1_048_576
 """The maximum size of the file, which fits a thousand recipients with several files each."""
 RECIPIENTS_MAX: Final = 1_000
 """The maximum number of recipients in the file. A node compares the location of each with that of every other."""
-_DATE_FIELD: Final = re.compile(r"\{date(?::(?=[^}]*%)((?:%[YymdjbBGV]|[\w./-])+))?\}")
 
 AttemptStatus: TypeAlias = Literal["delivered", "failed", "unconfirmed"]
 """`unconfirmed` means that the destination may have the file, so it counts as a possible disclosure."""
@@ -25,16 +24,6 @@ RecipientState: TypeAlias = Literal["active", "ended", "removed", "restored"]
 """`restored` means that the node was restored from a backup, and the file hasn't been published since."""
 FeedState: TypeAlias = Literal["ok", "failed", "unconfirmed", "overdue", "never_sent", "stopped"]
 """`stopped` means that the feed's recipient has ended or was removed."""
-
-
-def format_file_name(template: str, day: date) -> str:
-    """Replace `{date}` and `{date:FORMAT}` in a feed's name, or raise `ConfigError` if it has any other field."""
-    name = _DATE_FIELD.sub(lambda match: day.strftime(match[1] or "%Y-%m-%d"), template)
-    if re.search(r"[{}*?#\[]", name):
-        raise ConfigError(
-            "a name can contain {date} or a format such as {date:%Y%m%d}, but none of { } * ? # ["
-        )
-    return name
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +55,7 @@ class Feed:
     """The export's name, without the organization's domain."""
     source: str
     name: str
-    """The file's name, in which `{date}` or `{date:FORMAT}` stands for the delivery's date."""
+    """The file's name, within the ZIP file if there is one. It can have fields, such as `{date}` or `{sequence}`."""
     table: str = ""
     lists: list[FeedList] = field(default_factory=list[FeedList])
     csv: CsvOptions = field(default_factory=CsvOptions)
@@ -77,6 +66,10 @@ class Feed:
     allow_empty: bool = False
     new_pseudonym_key: str = ""
     """The ID of a pseudonym key that may replace the one in the feed's last delivery."""
+    layout: FileLayout = field(default_factory=FileLayout)
+    min_rows: int = 0
+    max_shrink: int | None = None
+    """A percentage, or `None` for the default limit."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,6 +92,25 @@ class RecipientEntry:
     """The recipient's OpenPGP public key, in ASCII armor."""
     joins_with: list[str] = field(default_factory=list[str])
     """The keys of the recipients that may get the same pseudonyms, if their entries list this one too."""
+    zip: str = ""
+    """The name of the ZIP file that contains all files, if they are sent as one."""
+    manifest: str = ""
+    """The name of the manifest that is uploaded last, if there is one."""
+    first_sequence: int = 1
+    """The lowest sequence number that the node assigns."""
+    key_details: KeyDetails | None = None
+    """What `gpg` reported about `encrypt_to` when the entry was published."""
+    direct_upload: bool = False
+    """Whether files are written to the SFTP server under their final names, because it can't rename them."""
+
+    @property
+    def has_sequence(self) -> bool:
+        return any(map(has_sequence, (self.zip, self.manifest, *(feed.name for feed in self.files))))
+
+    @property
+    def is_indivisible(self) -> bool:
+        """Whether the files share a ZIP file, a manifest, or a sequence number, so that none can be sent alone."""
+        return bool(self.zip or self.manifest) or self.has_sequence
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,6 +122,8 @@ class PublishedRecipient:
     published_at: int
     record: str
     """The ID of the observation that contains the entry's salted digest."""
+    has_hidden_files: bool = False
+    """Whether `entry` omits files that are outside the caller's scope."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,6 +159,10 @@ class Attempt:
     """The IDs of the keys of the file's pseudonyms, including inherited ones."""
     recipient_name: str = ""
     """The recipient's name at the time, if the file passed its last check."""
+    sequence: int = 0
+    """The sequence number of the delivery, if it has one and the file passed its last check."""
+    restore: str = ""
+    """Identifies the node's latest restore at the time, if the attempt has a sequence number."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -195,6 +213,8 @@ class RecipientsResponse:
     unknown_periods: list[UnknownPeriod]
     today: str
     """The node's date in UTC, as `YYYY-MM-DD`."""
+    next_sequences: dict[str, int] = field(default_factory=dict[str, int])
+    """The next sequence number of each recipient that has them, by key, unless a restore has made it unknown."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,24 +10,25 @@ from datetime import date
 from pathlib import Path
 from typing import Annotated, Any, Final
 
+from comity.libraries.openpgp import has_encrypted_suffix, read_public_key, strip_encrypted_suffix
+from comity.node.client.file_names import EXAMPLE_VALUES, SEQUENCE_MAX, can_collide, format_file_name
 from comity.node.client.recipient_schemas import (
     FILE_BYTES_MAX,
     CsvOptions,
     Feed,
     FeedList,
     RecipientEntry,
-    format_file_name,
 )
+from comity.node.client.row_contract import CONTRACT_FIELDS
+from comity.node.coalition.layout_table import LAYOUT_FIELD, read_layout
 from comity.node.derived_state.list_settings import VALUE_PATTERNS, parse_setting_value
 from comity.node.derived_state.locations import is_within, resolve_dots
 from comity.node.messages.escaping import is_visible
-from comity.node.node_dir.private_files import read_file, read_toml
+from comity.node.node_dir.private_files import read_toml
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import has_member_prefix
 from comity.protocol.serialization.toml_document import Field, KeyPath, TomlDocument, TomlFormat
 
-KEY_FILE_BYTES_MAX: Final = 262_144
-"""The maximum size of a public key's file. A key with a few subkeys and signatures has a tenth of that."""
 _TEXT_CHARS_MAX: Final = 1_024
 _KEY: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,63}")
 _LOCATION: Final = re.compile(
@@ -60,6 +61,12 @@ def _parse_period(value: object) -> int:
     return parse_setting_value(value)
 
 
+def _parse_sequence(value: object) -> int:
+    if type(value) is not int or not 0 < value <= SEQUENCE_MAX:
+        raise ValueError("not a sequence number")
+    return value
+
+
 _Text = Annotated[
     str, TomlFormat("one line of text, without nonbreaking spaces or invisible characters", _parse_text)
 ]
@@ -89,7 +96,9 @@ _FEED: Final = {
     "allow_row_security": Field(_Flag),
     "allow_missing_columns": Field(_Flag),
     "allow_empty": Field(_Flag),
+    **CONTRACT_FIELDS,
     "new_pseudonym_key": Field(_Text),
+    "layout": LAYOUT_FIELD,
 }
 _RECIPIENT: Final = {
     "name": Field(_Text, required=True),
@@ -100,6 +109,10 @@ _RECIPIENT: Final = {
     "expect_every": Field(Annotated[int, TomlFormat('a period, such as "26h" or "8d"', _parse_period)]),
     "encrypt_to": Field(_Text),
     "joins_with": Field(Annotated[list[str], TomlFormat("an array of other recipients' keys")]),
+    "zip": Field(_Text),
+    "manifest": Field(_Text),
+    "direct_upload": Field(_Flag),
+    "first_sequence": Field(Annotated[int, TomlFormat("a positive whole number", _parse_sequence)]),
     "files": Field(
         Annotated[list[Any], TomlFormat("tables that each start with [[KEY.files]]")], required=True
     ),
@@ -157,8 +170,8 @@ def _read_recipient(document: TomlDocument, key: str, folder: Path) -> Recipient
     if not files:
         raise document.build_error((key, "files"), f"add a file, starting with [[{key}.files]]")
     for index, feed in enumerate(files):
-        if any(feed.export == other.export or feed.name == other.name for other in files[:index]):
-            raise document.build_error((key, "files", index), "an earlier file has the same export or name")
+        if any(feed.export == other.export for other in files[:index]):
+            raise document.build_error((key, "files", index), "an earlier file has the same export")
     recipient = RecipientEntry(
         key,
         values["name"],
@@ -169,11 +182,61 @@ def _read_recipient(document: TomlDocument, key: str, folder: Path) -> Recipient
         values.get("until", ""),
         values.get("expect_every", 0),
         joins_with=sorted(set(values.get("joins_with", ()))),
+        zip=values.get("zip", ""),
+        manifest=values.get("manifest", ""),
+        first_sequence=values.get("first_sequence", 1),
+        direct_upload=values.get("direct_upload", False),
     )
+    _require_valid_names(document, recipient, is_encrypted="encrypt_to" in values)
+    if recipient.direct_upload and not recipient.to.startswith("sftp://"):
+        raise document.build_error((key, "direct_upload"), "this applies only to an SFTP server; remove it")
+    if "first_sequence" in values and not recipient.has_sequence:
+        raise document.build_error(
+            (key, "first_sequence"), "no name contains {sequence}; add it, or remove this key"
+        )
     if "encrypt_to" not in values:
         return recipient
-    public_key = _read_public_key(document, (key, "encrypt_to"), folder / values["encrypt_to"])
-    return replace(recipient, encrypt_to=public_key)
+    try:
+        public_key = read_public_key(folder / values["encrypt_to"])
+    except ConfigError as exc:
+        raise document.build_error((key, "encrypt_to"), str(exc)) from None
+    return replace(recipient, encrypt_to=public_key.text, key_details=public_key.details)
+
+
+def _require_valid_names(document: TomlDocument, recipient: RecipientEntry, *, is_encrypted: bool) -> None:
+    """Refuse a name that misstates how its file is packed, or that could replace another file of the recipient."""
+    key = recipient.key
+    files: dict[KeyPath, str] = {
+        (key, "files", index, "name"): feed.name for index, feed in enumerate(recipient.files)
+    }
+    uploads: dict[KeyPath, str] = {(key, "zip"): recipient.zip} if recipient.zip else files
+    manifests: dict[KeyPath, str] = {(key, "manifest"): recipient.manifest} if recipient.manifest else {}
+
+    for path, template in (files | uploads | manifests).items():
+        try:
+            name = format_file_name(template, EXAMPLE_VALUES).lower()
+        except ConfigError as exc:
+            raise document.build_error(path, str(exc)) from None
+        problem = ""
+        if resolve_dots(name) != f"/{name}" or name.endswith("/"):
+            problem = "expected a file's name, without an empty, `.`, or `..` segment"
+        elif path not in uploads:
+            if name.endswith(".gz") or has_encrypted_suffix(name):
+                problem = "this file isn't compressed or encrypted separately; remove its last suffix"
+        elif has_encrypted_suffix(name) != is_encrypted:
+            problem = "a name ends in .pgp, .gpg, or .asc if, and only if, the recipient has `encrypt_to`"
+        elif strip_encrypted_suffix(name).endswith(".zip") != bool(recipient.zip):
+            problem = "only the recipient's `zip` key names a ZIP file, and that name must end in .zip"
+        if problem:
+            raise document.build_error(path, problem)
+
+    # The names within a ZIP file count too, because the recipient may unpack it next to the manifest.
+    earlier: list[str] = []
+    for path, template in (files | uploads | manifests).items():
+        for other in earlier:
+            if can_collide(template, other):
+                raise document.build_error(path, f"this can be the same name as {other}; change one of them")
+        earlier.append(template)
 
 
 def _read_feed(document: TomlDocument, key: KeyPath, table: object) -> Feed:
@@ -184,18 +247,15 @@ def _read_feed(document: TomlDocument, key: KeyPath, table: object) -> Feed:
         raise document.build_error(
             (*key, "from"), "expected a .csv or .parquet file, or a database with `table`"
         )
-    try:
-        name = format_file_name(values["name"], date.min)
-    except ConfigError as exc:
-        raise document.build_error((*key, "name"), str(exc)) from None
-    if not name.lower().endswith(_SUFFIXES) or resolve_dots(name) != f"/{name}":
-        problem = "expected a file's name that ends in .csv, .csv.gz, or .parquet"
-        raise document.build_error((*key, "name"), problem)
+    if "csv" in values and not values["from"].lower().endswith((".csv", ".csv.gz")):
+        problem = "`csv` describes a CSV source; to change the file that is written, use `layout`"
+        raise document.build_error((*key, "csv"), problem)
+    layout = read_layout(document, key, values.pop("layout", {}), strip_encrypted_suffix(values["name"]))
     lists: Mapping[str, Any] = values.pop("lists", {})
     imports = [_read_list(document, (*key, "lists", asset), lists[asset], values) for asset in sorted(lists)]
     source = values.pop("from")
     csv = CsvOptions(**values.pop("csv", {}))
-    return Feed(source=source, lists=imports, csv=csv, **values)
+    return Feed(source=source, lists=imports, csv=csv, layout=layout, **values)
 
 
 def _read_list(document: TomlDocument, key: KeyPath, table: object, feed: Mapping[str, Any]) -> FeedList:
@@ -243,13 +303,3 @@ def _normalize_location(document: TomlDocument, key: KeyPath, text: str, project
     host = parts["host"].lower().removesuffix(":22") if parts["scheme"] == "sftp" else parts["host"]
     authority = f"{parts['user']}@{host}" if parts["user"] else host
     return resolve_dots(f"{parts['scheme']}://{authority}{parts['path'] or ''}/")
-
-
-def _read_public_key(document: TomlDocument, key: KeyPath, path: Path) -> str:
-    try:
-        data = read_file(path, KEY_FILE_BYTES_MAX)[0]
-    except ConfigError as exc:
-        raise document.build_error(key, str(exc)) from None
-    if b"BEGIN PGP PUBLIC KEY BLOCK" not in data or b"PRIVATE KEY" in data:
-        raise document.build_error(key, "expected a file with only a public key, from `gpg --export --armor`")
-    return "\n".join(data.decode(errors="replace").splitlines())

@@ -54,7 +54,7 @@ def build_recipient_view(core: CoalitionCore, key: str) -> Iterator[dict[str, An
             (each for each in attempts if each.asset == status.asset and each.status != "failed"), None
         )
         settings = {
-            "file": feed.name,
+            "file": f"{feed.name} in {recipient.entry.zip}" if recipient.entry.zip else feed.name,
             "source": feed.table or feed.source,
             "lists": [each.asset for each in feed.lists],
         }
@@ -90,7 +90,7 @@ def _describe_contract(recipient: PublishedRecipient) -> dict[str, Any]:
         "to": entry.to,
         "until": entry.until,
         "expect_every_s": entry.expect_every_s,
-        "is_encrypted": bool(entry.encrypt_to),
+        "key_fingerprint": entry.key_details.fingerprint if entry.key_details else "",
         "joins_with": entry.joins_with,
         "published_at": recipient.published_at,
     }

@@ -42,6 +42,7 @@ class ExportAttempt:
         destination: The destination without credentials. It stays empty if it is invalid, and so may contain some.
         version: The ID of the record of the version that is being sent.
         may_have_arrived: Whether the destination may have that version or, on an SFTP server, any part of it.
+        sequence: The delivery's sequence number, or 0.
     """
 
     asset: str
@@ -53,6 +54,7 @@ class ExportAttempt:
     destination: str = ""
     version: str = ""
     may_have_arrived: bool = False
+    sequence: int = 0
 
     @contextmanager
     def report_failures(self) -> Generator[None]:
@@ -61,8 +63,11 @@ class ExportAttempt:
             yield
         except BaseException as exc:
             if not is_waiting_for_decision(exc):
-                self.report_failure(self._choose_cause(exc))
+                self.report_error(exc)
             raise
+
+    def report_error(self, error: BaseException) -> None:
+        self.report_failure(self._choose_cause(error))
 
     def report_failure(self, cause: str) -> None:
         """Report that the current version, or else the run, wasn't delivered. An error here must not hide the cause."""

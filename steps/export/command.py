@@ -5,11 +5,12 @@ from __future__ import annotations
 import tempfile
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from itertools import chain
 from pathlib import Path
 from typing import Any, Final
 
+from comity.libraries.openpgp import PublicKey, strip_encrypted_suffix
 from comity.node.client import CodedReason, NodeError, StepRequest
 from comity.node.client.connections import DEFAULT_OUTAGE_WAIT_S, resolve_outage_wait
 from comity.node.client.delivery_schemas import (
@@ -18,6 +19,7 @@ from comity.node.client.delivery_schemas import (
     ExportRoute,
     SendCheckRequest,
 )
+from comity.node.client.file_layout import resolve_layout
 from comity.node.client.recipient_client import fetch_job_recipients
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import escape_asset_name, has_member_prefix
@@ -26,10 +28,13 @@ from comity.steps.exec.work_folder import open_private_folder
 from comity.steps.export.attempts import ExportAttempt
 from comity.steps.export.delivery import Delivery, ListChangedError
 from comity.steps.export.destinations import require_reachable
+from comity.steps.export.encryption import load_recipient_key
 from comity.steps.export.file_source import FileSource
 from comity.steps.export.file_urls import FileUrl
 from comity.steps.export.filter_lists import ListImport, build_asset_lease
 from comity.steps.export.mistakes import Expectations
+from comity.steps.export.options import ExportOptions
+from comity.steps.export.packing import StagedFile
 from comity.steps.export.project import find_export_project
 from comity.steps.export.report import ExportReport
 from comity.steps.export.source import Source, SourceLocation, find_source_record
@@ -55,36 +60,8 @@ from comity.steps.tables.formats import CsvSettings, UnwritableError
 
 _FOLDER_PREFIX: Final = "comity-export-"
 _SOURCE_UNUSABLE: Final = "The source is not usable"
+_OVERWRITES_SOURCE: Final = "--to is one of the export's sources, which would be overwritten."
 _SIGN: Final = "`comity export` sends it"
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ExportOptions:
-    """The options of `comity export`, as its help describes them. URLs may contain passwords."""
-
-    asset: str
-    source: str = field(repr=False)
-    table: str
-    destination: str = field(repr=False)
-    lists: Sequence[ListImport]
-    source_asset: str
-    is_unrecorded: bool
-    allows_hidden_rows: bool
-    allows_missing_columns: bool
-    allows_empty: bool
-    csv: CsvSettings
-    purpose: str
-    wait_s: float
-    home: Path | None
-    credential: str
-    ticket: Path | None
-
-    @property
-    def has_feed_settings(self) -> bool:
-        """Whether any option is set that a recipient's entry would specify."""
-        names = (self.asset, self.source, self.table, self.destination, self.source_asset, self.purpose)
-        flags = (self.is_unrecorded, self.allows_hidden_rows, self.allows_missing_columns, self.allows_empty)
-        return any(names) or any(flags) or bool(self.lists) or self.csv != CsvSettings()
 
 
 def connect_to_node(options: ExportOptions) -> RetryingClient:
@@ -122,6 +99,10 @@ class Export:
         self._asset = Asset(options.asset, external_effect=True)
         self._destination = FileUrl.parse(options.destination)
         attempt.destination = self._destination.display
+        # The format and the compression follow from the name that the recipient finally sees.
+        content_name = options.name_in_zip or strip_encrypted_suffix(self._destination.path)
+        self._content = replace(self._destination, path=content_name)
+        self._layout = resolve_layout(options.layout, self._content.path.rpartition("/")[2])
         self._source = self._create_source()
         # Report an invalid list before anything is imported.
         for entry in options.lists:
@@ -130,15 +111,34 @@ class Export:
         self._node = find_configured_node(options.home)
         self.client = connect_to_node(options)
         self._recipient = ""
+        self._key: PublicKey | None = None
         self._purpose = options.purpose
-        self.report = ExportReport(options.asset, destination=self._destination.display)
+        self._route: ExportRoute | None = None
+        self._inputs: list[Asset] = []
+        self.report = ExportReport(
+            options.asset, destination=self._destination.display, name_in_zip=options.name_in_zip
+        )
 
     def _create_source(self) -> Source:
         options = self._options
+        if options.csv != CsvSettings() and (options.table or options.source.lower().endswith(".parquet")):
+            raise ConfigError(
+                "--separator, --encoding, --header, --decimal, and --units describe a CSV source, and this source"
+                " isn't one. To change the file that is written, use --layout instead, as in --layout separator='|'."
+            )
         if options.table:
+            from comity.steps.export.database_urls import get_duckdb_path
             from comity.steps.export.table_source import TableSource
 
-            return TableSource(options.source, options.table, allows_hidden_rows=options.allows_hidden_rows)
+            database = get_duckdb_path(options.source)
+            if database is not None and Path(database).resolve() == self._destination.local_path:
+                raise ConfigError(_OVERWRITES_SOURCE)
+            return TableSource(
+                options.source,
+                options.table,
+                allows_hidden_rows=options.allows_hidden_rows,
+                snapshot=options.snapshot,
+            )
         if not _has_table_suffix(options.source):
             raise ConfigError("--from must be a .csv or .parquet file. To read from a database, add --table.")
         return self._create_file_source(options.source, options.csv)
@@ -147,7 +147,7 @@ class Export:
         url = FileUrl.parse(location)
         # Adding an empty suffix resolves a local link.
         if url.with_suffix_added("").display == self._destination.display:
-            raise ConfigError("--to is one of the export's sources, which would be overwritten.")
+            raise ConfigError(_OVERWRITES_SOURCE)
         return FileSource(url, settings)
 
     def _create_list_source(self, entry: ListImport) -> Source:
@@ -178,38 +178,62 @@ class Export:
             self._attempt.report_failure("input_without_lineage")
             self.report.intent = ""
             self._source = self._create_source()
+            self._imported_lists.clear()
             self._run_once(is_second_run=True)
 
     def _run_once(self, *, is_second_run: bool) -> None:
+        self.prepare()
+        with ExitStack() as open_files:
+            with self.take_turn():
+                staged = self.stage(open_files, is_second_run=is_second_run)
+            Delivery(
+                self.client, [staged], self._show_progress, is_direct=self._options.is_direct_upload
+            ).send()
+
+    def prepare(self) -> None:
+        """Import the lists, and check the source and the destination."""
         # Other steps use the same lists, so record them even if this export turns out to be impossible.
-        imported: list[str] = []
         for entry in self._options.lists:
             self.current_list = entry
-            if is_second_run or entry.asset not in self._imported_lists:
-                self._imported_lists.pop(entry.asset, None)
+            if entry.asset not in self._imported_lists:
                 self._imported_lists[entry.asset] = self._import_list(entry)
-            imported.append(self._imported_lists[entry.asset])
         self.current_list = None
+        self._route, self._inputs = self._check_route()
 
-        route, inputs = self._check_route()
-        with open_staging_folder() as folder, self._take_turn():
-            output = ExportLocation(self._asset, folder, self._destination.file_format, self._expectations)
-            version = self._run_step(self._source, inputs, output, route, self._read_rows)
+    def stage(self, open_files: ExitStack, *, is_second_run: bool) -> StagedFile:
+        """Write and record the file, which `open_files` closes. Call `prepare` first, and hold the turn."""
+        with open_staging_folder() as folder:
+            output = ExportLocation(
+                self._asset, folder, self._content.file_format, self._expectations, self._layout
+            )
+            version = self._run_step(self._source, self._inputs, output, self._route, self._read_rows)
             self.report.version = version
             self._attempt.version = version.record
             # Open the file and delete it, so that nothing remains even if the upload is killed.
-            file = output.file.open("rb")
-        with file:
-            check = SendCheckRequest(
-                version.record,
-                is_second_run,
-                imported,
-                not self._options.allows_empty,
-                self._run_id,
-                self._attempt.date,
-            )
-            delivery = Delivery(self.client, version, self.report, check, self._attempt)
-            delivery.send(file, output.digest, self._destination, self._show_progress)
+            file = open_files.enter_context(output.file.open("rb"))
+        check = SendCheckRequest(
+            version.record,
+            is_second_run,
+            [self._imported_lists[entry.asset] for entry in self._options.lists],
+            not self._options.allows_empty,
+            self._run_id,
+            self._attempt.date,
+            self._attempt.sequence,
+            self._options.min_rows,
+            self._options.max_shrink,
+        )
+        return StagedFile(
+            file=file,
+            digest=output.digest,
+            version=version,
+            columns=[each.name or each.column for each in self._layout.columns] or version.columns,
+            destination=self._destination,
+            is_gzipped=self._content.is_gzipped,
+            key=self._key,
+            check=check,
+            attempt=self._attempt,
+            report=self.report,
+        )
 
     @property
     def _expectations(self) -> Expectations:
@@ -220,12 +244,14 @@ class Export:
         """Check the destination and the source, and return them with the source's recorded partitions."""
         self._show_progress("checking the source and the destination")
         self._find_recipient()
+        self._key = load_recipient_key(self._options.encrypt_to)
         with report_file_errors("The destination is not usable"):
             require_reachable(self._destination)
         route, inputs = self._locate(self._source, self._options.source_asset)
         self.report.source = route.source
         self.report.source_asset = inputs[0].name if inputs else ""
-        return route, inputs
+        key = self._key.details if self._key else None
+        return replace(route, key=key, name_in_zip=self._options.name_in_zip), inputs
 
     def _find_recipient(self) -> None:
         """Adopt the purpose of the destination's recipient, because the predictions for the export depend on it."""
@@ -244,7 +270,7 @@ class Export:
             raise StepRefused(text, [CodedReason("destination_not_allowed", message=text)])
 
     @contextmanager
-    def _take_turn(self) -> Generator[None]:
+    def take_turn(self) -> Generator[None]:
         """Wait until no other run is recording this export, because both would write the same version."""
         step = self._authorize(StepRequest("", self._run_id, self._asset.name, "", "", []))
         request = build_asset_lease(self._asset.name, step)
@@ -271,8 +297,9 @@ class Export:
                 )
         except NodeError as exc:
             raise translate_node_error(ReadRefused, f"Cannot look up {identity.display}", exc) from exc
-        destination = self._destination
-        return ExportRoute(identity.display, destination.display, is_ignored, destination.is_gzipped), inputs
+        return ExportRoute(
+            identity.display, self._destination.display, is_ignored, self._content.is_gzipped
+        ), inputs
 
     def _import_list(self, entry: ListImport) -> str:
         """Record a list's IDs, unless the node already has them, and return the ID of the record."""
@@ -381,7 +408,7 @@ class Export:
             if route is not None:
                 source.expected_columns = ExpectedColumns.from_names(output.allowlist)
             with report_file_errors(f"Cannot read the source of {name}"):
-                reader = source.open_reader()
+                reader = output.open_source(source, is_recorded=bool(inputs))
                 source.require_claimed_columns(reader.schema.names)
                 rows = read(reader)
             step.write(name, rows)
@@ -409,7 +436,7 @@ class Export:
             translate_store_errors(StepRefused, f"Cannot read the source of {self._asset.name}", None),
             source.open_snapshot(),
         ):
-            return sum(int(batch.num_rows) for batch in source.open_reader())
+            return source.count_rows()
 
     def _read_rows(self, reader: Any) -> Any:
         def iter_batches() -> Iterator[Any]:

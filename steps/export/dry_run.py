@@ -18,6 +18,7 @@ from comity.node.client.export_prediction_client import predict_export
 from comity.node.client.permit_values import FilterListValues, PermitValues
 from comity.node.client.recipient_client import fetch_attempts
 from comity.node.client.recipient_schemas import Attempt
+from comity.node.client.row_contract import RowCheckRequest
 from comity.protocol.decision_inputs.value_obligations import OWN, SHARED
 from comity.protocol.serialization.name_escaping import escape_asset_name
 from comity.steps.enforcement.restriction import restrict_table
@@ -26,6 +27,7 @@ from comity.steps.export.filter_lists import ListImport
 from comity.steps.export.mistakes import get_list_name
 from comity.steps.export.project import find_export_project
 from comity.steps.export.report import ExportPreview
+from comity.steps.export.row_check import require_predicted_rows
 from comity.steps.export.staging import ExportLocation
 from comity.steps.lifecycle import permit_requests
 from comity.steps.lifecycle.errors import StepDeferred, StepRefused
@@ -51,7 +53,9 @@ class DryRun(Export):
         route, inputs = self._check_route()
         name = self._asset.name
         with open_staging_folder() as folder:
-            output = ExportLocation(self._asset, folder, self._destination.file_format, self._expectations)
+            output = ExportLocation(
+                self._asset, folder, self._content.file_format, self._expectations, self._layout
+            )
             request, _, _ = self._build_request(self._source, inputs, output, route)
             response = self._predict(request)
             lifecycle = StepLifecycle(self.client, request, response, project=find_export_project(self._node))
@@ -60,13 +64,13 @@ class DryRun(Export):
 
             self._source.expected_columns = ExpectedColumns.from_names(output.allowlist)
             with report_file_errors(f"Cannot send {name}"), self._source.open_snapshot():
-                reader = self._source.open_reader()
+                reader = output.open_source(self._source, is_recorded=bool(inputs))
                 self._source.require_claimed_columns(reader.schema.names)
                 restricted = restrict_table(
                     output.check_source(lifecycle, self._read_rows(reader)), permitted
                 )
                 table = to_batches(restricted.table)
-                rows = sum(int(batch.num_rows) for batch in table.tables)
+                rows = output.count_writable_rows(table)
 
         self.report.preview = preview = ExportPreview(
             rows,
@@ -78,7 +82,10 @@ class DryRun(Export):
         )
         if last := self._find_last_delivery():
             preview.compare_with(last)
-            self._require_not_emptying(rows, last)
+        options = self._options
+        limits = (not options.allows_empty, options.min_rows, options.max_shrink)
+        check = RowCheckRequest(escape_asset_name(name), route.destination, rows, *limits, route.name_in_zip)
+        require_predicted_rows(self.client, check)
         self.report.outcome = "dry_run"
 
     def _read_list(self, entry: ListImport) -> FilterListValues:
@@ -124,15 +131,6 @@ class DryRun(Export):
             if attempt.status == "delivered" and (is_same_recipient or is_same_folder):
                 return attempt
         return None
-
-    def _require_not_emptying(self, rows: int, last: Attempt) -> None:
-        is_successor = bool(self._recipient) or last.destination == self._destination.display
-        if is_successor and last.rows and not rows and not self._options.allows_empty:
-            text = (
-                f"{self._asset.name} would be refused, because it has no rows, and the last delivery had rows. If the"
-                " recipient should get an empty file, add `--allow-empty`."
-            )
-            raise StepRefused(text, [CodedReason("export_not_sendable", message=text)])
 
 
 def _supply_values(

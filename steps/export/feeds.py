@@ -5,23 +5,23 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from dataclasses import asdict, replace
-from datetime import UTC, date, datetime
+from datetime import UTC, datetime
 
 from comity.node.client import CodedReason, NodeClient
+from comity.node.client.file_names import NameValues, format_file_name
 from comity.node.client.problems import format_truncated_list
-from comity.node.client.recipient_client import fetch_attempts
+from comity.node.client.recipient_client import fetch_attempts, fetch_job_recipients
 from comity.node.client.recipient_schemas import (
     RECIPIENTS_FILE,
     Attempt,
     Feed,
     PublishedRecipient,
     RecipientEntry,
-    format_file_name,
 )
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import escape_asset_name
-from comity.steps.export.command import ExportOptions
 from comity.steps.export.filter_lists import ListImport
+from comity.steps.export.options import ExportOptions
 from comity.steps.lifecycle.errors import StepRefused
 from comity.steps.tables.formats import CsvSettings
 
@@ -62,14 +62,40 @@ def require_not_stopped(recipient: PublishedRecipient) -> None:
         raise StepRefused(text, [CodedReason("recipient_inactive", message=text)])
 
 
-def format_destination(entry: RecipientEntry, feed: Feed, day: date) -> str:
-    return entry.to + format_file_name(feed.name, day)
+def require_all_files_in_scope(recipient: PublishedRecipient) -> None:
+    """Refuse to send some of a recipient's files under a ZIP file, manifest, or number that implies all of them."""
+    if recipient.has_hidden_files and recipient.entry.is_indivisible:
+        text = (
+            f"The files of {recipient.entry.key} form one delivery, but this worker's token doesn't cover all of their"
+            " exports. Run the job with a token that does."
+        )
+        raise StepRefused(text, [CodedReason("delivery_incomplete", message=text)])
 
 
-def build_feed_options(common: ExportOptions, entry: RecipientEntry, feed: Feed, day: date) -> ExportOptions:
+def fetch_next_sequence(client: NodeClient, key: str) -> int:
+    """Return the number of a recipient's next delivery, or raise `StepRefused` if a restore has made it unknown."""
+    if number := fetch_job_recipients(client).next_sequences.get(key):
+        return number
+    text = (
+        f"The node was restored from a backup, so it doesn't know which sequence numbers {key} has received. Ask the"
+        f" recipient for the next one, and run `comity export --recipient {key} --sequence NUMBER`."
+    )
+    raise StepRefused(text, [CodedReason("recipient_inactive", message=text)])
+
+
+def format_destination(entry: RecipientEntry, feed: Feed, values: NameValues) -> str:
+    return entry.to + format_file_name(entry.zip or feed.name, values)
+
+
+def convert_to_driver_url(destination: str) -> str:
+    """Remove the endpoint or account, which the driver takes from the job's configuration. The node checks it."""
+    return re.sub(r"^((?:s3|az)://[^/@]+)@[^/]+", r"\1", destination)
+
+
+def build_feed_options(
+    common: ExportOptions, entry: RecipientEntry, feed: Feed, values: NameValues
+) -> ExportOptions:
     """Add a feed's settings to the options that apply to the whole job."""
-    # The driver takes the endpoint or account from the job's configuration, and the node compares it with the entry.
-    destination = re.sub(r"^((?:s3|az)://[^/@]+)@[^/]+", r"\1", format_destination(entry, feed, day))
     lists = [
         ListImport(each.asset, each.source, each.id_column, CsvSettings(**asdict(each.csv)))
         for each in feed.lists
@@ -79,7 +105,11 @@ def build_feed_options(common: ExportOptions, entry: RecipientEntry, feed: Feed,
         asset=feed.export,
         source=feed.source,
         table=feed.table,
-        destination=destination,
+        destination=convert_to_driver_url(format_destination(entry, feed, values)),
+        name_in_zip=format_file_name(feed.name, values) if entry.zip else "",
+        layout=feed.layout,
+        encrypt_to=entry.encrypt_to,
+        is_direct_upload=entry.direct_upload,
         lists=lists,
         source_asset=feed.source_asset,
         is_unrecorded=feed.unrecorded,
@@ -90,16 +120,25 @@ def build_feed_options(common: ExportOptions, entry: RecipientEntry, feed: Feed,
     )
 
 
-def fetch_delivered_dates(client: NodeClient, entry: RecipientEntry) -> list[set[str]]:
-    """Return the dates, as `YYYY-MM-DD`, for which each of a recipient's files has been delivered."""
-    dates: list[set[str]] = []
+def fetch_delivered_dates(client: NodeClient, entry: RecipientEntry) -> tuple[set[str], str]:
+    """Return the dates, as `YYYY-MM-DD`, of a recipient's complete deliveries, and the latest date of any file."""
+    complete: list[set[str]] = []
+    latest = ""
     for feed in entry.files:
-        attempts = fetch_attempts(client, escape_asset_name(feed.export))
-        delivered = [each for each in attempts if each.recipient == entry.key and each.status == "delivered"]
-        # A file at an earlier location may not have reached the recipient.
-        delivered = [each for each in delivered if each.destination.startswith(entry.to)]
-        dates.append({_find_date(entry, feed, each) for each in delivered} - {""})
-    return dates
+        dates = set[str]()
+        for attempt in fetch_attempts(client, escape_asset_name(feed.export)):
+            # A file at an earlier location may not have reached the recipient.
+            if attempt.recipient != entry.key or not attempt.destination.startswith(entry.to):
+                continue
+            day = _find_date(entry, feed, attempt)
+            if attempt.status == "delivered":
+                dates.add(day)
+                latest = max(latest, day)
+            elif attempt.status == "unconfirmed" and (entry.manifest or len(entry.files) > 1):
+                # This attempt may have replaced some of an earlier delivery's files.
+                dates.discard(day)
+        complete.append(dates)
+    return complete[0].intersection(*complete), latest
 
 
 def _find_date(entry: RecipientEntry, feed: Feed, attempt: Attempt) -> str:
@@ -107,4 +146,4 @@ def _find_date(entry: RecipientEntry, feed: Feed, attempt: Attempt) -> str:
         return attempt.date
     # A run with `--to` has no date. It counts for the day on which it ran, if it used that day's name.
     day = datetime.fromtimestamp(attempt.at, UTC).date()
-    return day.isoformat() if attempt.destination == format_destination(entry, feed, day) else ""
+    return day.isoformat() if attempt.destination == format_destination(entry, feed, NameValues(day)) else ""

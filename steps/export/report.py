@@ -45,7 +45,8 @@ class ExportReport:
         version: The recorded version that the destination has, or may have.
         undelivered: The versions that were recorded, but stopped before they could replace the destination.
         has_begun_upload: Whether any bytes may have reached the destination's server, if only as a temporary file.
-        sha256, size: The digest and size of the uploaded bytes.
+        sha256, size: The digest and size of the uploaded bytes, which are those of the ZIP file if there is one.
+        manifest: The location of the manifest, once it has been delivered or a dry run has succeeded.
     """
 
     asset: str
@@ -53,6 +54,7 @@ class ExportReport:
     source: str = ""
     source_asset: str = ""
     destination: str = ""
+    name_in_zip: str = ""
     lists: list[Version] = field(default_factory=list[Version])
     intent: str = ""
     version: Version | None = None
@@ -61,7 +63,17 @@ class ExportReport:
     sha256: str = ""
     size: int = 0
     delivery: str = ""
+    manifest: str = ""
     preview: ExportPreview | None = None
+
+    def withdraw_version(self) -> None:
+        """Note that the recorded version, if there is one, won't reach the destination."""
+        if self.version is not None:
+            self.undelivered.append(self.version)
+            self.version = None
+
+    def describe_destination(self) -> str:
+        return f"{self.name_in_zip} in {self.destination}" if self.name_in_zip else self.destination
 
     def describe_failure(self) -> str:
         """Describe the state of the destination after the export has stopped."""

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
 from comity.node.cli.running import export_options as declared
-from comity.node.cli.running import export_output
+from comity.node.cli.running import export_output, export_terms
 from comity.node.cli.running.exec import require_tables_extra
+from comity.node.cli.running.export_layout import parse_layout
 from comity.node.cli.running.export_lists import convert_csv_advice, parse_lists
 from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.errors import DEFERRED, NEGATIVE, UNREACHABLE, USAGE, get_exit_status
@@ -18,9 +19,12 @@ from comity.node.cli.terminal.options import (
     CommonOptions,
     RunCredentialOption,
     TicketOption,
+    declare_flag,
+    declare_number_option,
     find_step_node_directory,
 )
 from comity.node.cli.terminal.output import print_json, print_to_stderr, show_lines
+from comity.node.client.file_names import SEQUENCE_MAX
 from comity.node.client.recipient_schemas import RECIPIENTS_FILE
 from comity.node.messages.escaping import quote_for_shell
 from comity.protocol.errors import ConfigError, DecodeError
@@ -28,7 +32,8 @@ from comity.protocol.limits import BUNDLE_BYTES_MAX
 
 if TYPE_CHECKING:
     from comity.steps.export.attempts import ExportAttempt
-    from comity.steps.export.command import Export, ExportOptions
+    from comity.steps.export.command import Export
+    from comity.steps.export.options import ExportOptions
     from comity.steps.lifecycle.errors import StepError
 
 app = create_command_group()
@@ -37,6 +42,14 @@ _EXIT_STATUS_HELP: Final = (
     f"[bold]Exit status:[/bold] 0 delivered; {NEGATIVE} refused, failed, or delivery not confirmed; {USAGE} invalid"
     f" option or setting; {UNREACHABLE} node unreachable; {DEFERRED} decision pending."
 )
+_SEQUENCE_HELP: Final = "With --recipient, the delivery's sequence number. The node continues from it."
+_DirectUpload = Annotated[
+    bool,
+    declare_flag(
+        "--direct-upload", "Write the final name directly, for an SFTP server that can't rename files."
+    ),
+]
+_SequenceNumber = Annotated[int, declare_number_option(0, SEQUENCE_MAX, _SEQUENCE_HELP, metavar="NUMBER")]
 
 
 @register_command(
@@ -58,12 +71,19 @@ def export(
     all_recipients: declared.AllRecipients = False,
     missing: declared.Missing = False,
     day: declared.Day = "",
+    sequence: _SequenceNumber = 0,
     yes: declared.Yes = False,
     dry_run: declared.DryRun = False,
     table: declared.Table = "",
     lists: declared.Lists = None,
     id_column: declared.IdColumns = None,
     bundle: declared.Bundle = None,
+    layout: declared.Layout = None,
+    columns: declared.Columns = None,
+    encrypt_to: export_terms.EncryptTo = None,
+    min_rows: export_terms.MinRows = 0,
+    max_shrink: export_terms.MaxShrink = "",
+    direct_upload: _DirectUpload = False,
     source_asset: declared.SourceAsset = "",
     unrecorded: declared.Unrecorded = False,
     allow_row_security: declared.AllowRowSecurity = False,
@@ -98,7 +118,7 @@ def export(
     require_tables_extra()
     from comity.node.cli.running.export_feeds import FeedJob, FeedSelection
     from comity.steps.export.attempts import ExportAttempt
-    from comity.steps.export.command import ExportOptions
+    from comity.steps.export.options import ExportOptions
     from comity.steps.tables.formats import CsvSettings
 
     home = find_step_node_directory(at.home)
@@ -134,18 +154,25 @@ def export(
             home=home,
             credential=credential,
             ticket=ticket,
+            layout=parse_layout(layout or [], columns or []),
+            encrypt_to=export_terms.read_key_text(encrypt_to),
+            min_rows=min_rows,
+            max_shrink=export_terms.parse_max_shrink(max_shrink),
+            is_direct_upload=direct_upload,
         )
     if not is_feed_job:
-        if missing or day or yes:
+        if missing or day or sequence or yes:
             raise ConfigError(
-                "--missing, --date, and --yes apply only to recipients. Add --all or --recipient."
+                "--missing, --date, --sequence, and --yes apply only to recipients. Add --all or --recipient."
             )
         _run_export(options, attempt, bundle, as_json=at.as_json)
         return
     if recipients and all_recipients:
         raise ConfigError("Pass either --recipient or --all.")
+    if max_shrink and all_recipients:
+        raise ConfigError("--max-shrink would apply to every feed. Replace --all with --recipient.")
     _require_only_job_options(options, bundle)
-    FeedJob(at, options, FeedSelection(recipients or [], day, missing, dry_run, yes)).run()
+    FeedJob(at, options, FeedSelection(recipients or [], day, missing, dry_run, yes, sequence)).run()
 
 
 def _run_export(
@@ -164,7 +191,7 @@ def _run_export(
         with attempt.report_failures():
             job = (DryRun if attempt.is_dry_run else Export)(options, attempt, progress.update, {})
             if bundle is not None:
-                _require_bundle_path(bundle)
+                _require_bundle_path(bundle, job.report.destination)
         try:
             with attempt.report_failures():
                 job.run()
@@ -186,15 +213,18 @@ def _require_only_job_options(options: ExportOptions, bundle: Path | None) -> No
     if bundle is not None or options.has_feed_settings:
         raise ConfigError(
             f"With --recipient or --all, each feed's settings come from comity/{RECIPIENTS_FILE}. Remove ASSET and all"
-            " options except --date, --missing, --dry-run, --yes, --wait, --credential, --ticket, --home, and --json."
+            " options except --date, --sequence, --missing, --max-shrink, --dry-run, --yes, --wait, --credential,"
+            " --ticket, --home, and --json."
         )
 
 
-def _require_bundle_path(bundle: Path) -> None:
+def _require_bundle_path(bundle: Path, destination: str) -> None:
     """Fail before anything is sent if the bundle couldn't be written, or would replace anything but a bundle."""
     from comity.node.node_dir.private_files import read_file
     from comity.protocol.exchange.bundle import decode_bundle
 
+    if str(bundle.resolve()) == destination:
+        raise ConfigError("--bundle and --to are the same file. Pass another name to --bundle.")
     if not bundle.parent.is_dir() or bundle.suffix.lower() in (".csv", ".gz", ".parquet"):
         raise ConfigError("--bundle must be a file in an existing local directory, such as vendor.bundle.")
     try:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass
-from datetime import date
+from datetime import UTC, date, datetime
 
 import typer
 
@@ -17,15 +17,16 @@ from comity.node.cli.terminal.options import CommonOptions
 from comity.node.cli.terminal.output import print_json, print_to_stderr, show_lines
 from comity.node.cli.terminal.risks import confirm_risk
 from comity.node.client import CodedReason
+from comity.node.client.file_names import NameValues
 from comity.node.client.recipient_client import fetch_job_recipients
 from comity.node.client.recipient_schemas import Feed, PublishedRecipient
 from comity.protocol.errors import ComityError, ConfigError
 from comity.steps.export import feeds
-from comity.steps.export.attempts import ExportAttempt, is_waiting_for_decision
-from comity.steps.export.command import Export, ExportOptions, connect_to_node
-from comity.steps.export.dry_run import DryRun
+from comity.steps.export.attempts import is_waiting_for_decision
+from comity.steps.export.command import connect_to_node
+from comity.steps.export.options import ExportOptions
 from comity.steps.export.project import find_export_project
-from comity.steps.export.report import ExportReport
+from comity.steps.export.recipient_delivery import FeedRun, RecipientDelivery
 from comity.steps.lifecycle.errors import StepError, StepRefused
 from comity.steps.node_access.node_location import find_configured_node
 
@@ -39,10 +40,11 @@ class FeedSelection:
     is_missing_only: bool
     is_dry_run: bool
     is_confirmed: bool
+    sequence: int
 
 
 class FeedJob:
-    """One run of `comity export` for recipients. It continues after a failed feed."""
+    """One run of `comity export` for recipients. It continues after a failed delivery."""
 
     def __init__(self, at: CommonOptions, common: ExportOptions, selection: FeedSelection) -> None:
         self._at = at
@@ -54,19 +56,22 @@ class FeedJob:
         self._project = find_export_project(find_configured_node(common.home))
         self._today = published.today
         self._day = _parse_day(selection.day or published.today)
+        self._started_at = datetime.now(UTC)
+        if selection.sequence and not (len(selection.keys) == 1 and self._recipients[0].entry.has_sequence):
+            raise ConfigError("--sequence needs exactly one --recipient, which has {sequence} in a name.")
         self._imported_lists: dict[str, str] = {}
         self._results: list[dict[str, object]] = []
 
     def run(self) -> None:
-        """Send each feed and print its result, and then exit with the status of the worst one."""
+        """Send each recipient's files and print their results, and then exit with the status of the worst one."""
         skipped = self._plan()
         for recipient in self._recipients:
-            for feed in recipient.entry.files:
-                if reason := skipped.get(recipient.entry.key):
+            if reason := skipped.get(recipient.entry.key):
+                for feed in recipient.entry.files:
                     result = {"outcome": "skipped", "reason": reason}
                     self._show(recipient, feed, "skipped", result, f"Skipped. {reason}")
-                else:
-                    self._send(recipient, feed)
+            else:
+                self._send(recipient)
 
         counts = Counter(str(result["status"]) for result in self._results)
         if self._at.as_json:
@@ -89,9 +94,8 @@ class FeedJob:
                 if not selection.keys:
                     skipped[key] = reason
             elif selection.is_missing_only or selection.day:
-                dates = feeds.fetch_delivered_dates(self._client, recipient.entry)
-                latest = max(set[str]().union(*dates), default="")
-                if selection.is_missing_only and all(day in each for each in dates):
+                dates, latest = feeds.fetch_delivered_dates(self._client, recipient.entry)
+                if selection.is_missing_only and day in dates:
                     skipped[key] = f"Already delivered for {day}."
                 elif selection.day and latest > day:
                     ahead.append(f"{key} ({latest})")
@@ -103,51 +107,52 @@ class FeedJob:
             confirm_risk(self._at, risk, "Send them anyway?")
         return skipped
 
-    def _send(self, recipient: PublishedRecipient, feed: Feed) -> None:
+    def _send(self, recipient: PublishedRecipient) -> None:
         entry = recipient.entry
-        is_dry_run = self._selection.is_dry_run
-        destination = feeds.format_destination(entry, feed, self._day)
-        attempt = ExportAttempt(
-            feed.export,
-            self._common.home,
-            entry.key,
-            self._day.isoformat(),
-            is_dry_run,
-            destination=destination,
+        selection = self._selection
+
+        def require_current(feed: Feed) -> None:
+            feeds.require_not_stopped(recipient)
+            feeds.require_all_files_in_scope(recipient)
+            require_feed_in_file(self._project, entry, feed, self._today)
+
+        values = NameValues(self._day, self._started_at, selection.sequence)
+        delivery = RecipientDelivery(
+            self._client, entry, self._common, values, self._imported_lists, is_dry_run=selection.is_dry_run
         )
-        job: Export | None = None
-        report = ExportReport(feed.export, destination=destination)
         try:
-            with (
-                export_output.show_export_progress(as_json=self._at.as_json) as progress,
-                attempt.report_failures(),
-            ):
-                feeds.require_not_stopped(recipient)
-                require_feed_in_file(self._project, entry, feed, self._today)
-                options = feeds.build_feed_options(self._common, entry, feed, self._day)
-                job = (DryRun if is_dry_run else Export)(
-                    options, attempt, progress.update, self._imported_lists
-                )
-                report = job.report
-                job.run()
+            with export_output.show_export_progress(as_json=self._at.as_json) as progress:
+                delivery.run(require_current, progress.update)
         except KeyboardInterrupt:
-            print_to_stderr(f"Interrupted. {report.describe_failure()} The remaining feeds were not tried.")
+            states = dict.fromkeys(run.report.describe_failure() for run in delivery.runs)
+            print_to_stderr(f"Interrupted. {' '.join(states)} The remaining recipients were not tried.")
             raise
-        except Exception as exc:  # noqa: BLE001  # one feed's fault must not stop the others
-            error = _convert_to_step_error(exc)
-            message = convert_advice_to_entry(str(error), entry.key, job.current_list if job else None)
-            result = export_output.build_failure_json(report, error, message)
-            status = "waiting" if is_waiting_for_decision(error) else "failed"
-            self._show(
-                recipient, feed, status, result, f"{status.capitalize()}. {' '.join(message.splitlines())}"
-            )
-        else:
+        for run in delivery.runs:
+            self._show_result(recipient, run)
+        if (manifest := delivery.runs[0].report.manifest) and not self._at.as_json:
+            verb = "Would send" if selection.is_dry_run else "Sent"
+            show_lines({}, self._at.as_json, f"{entry.key}: {verb} the manifest to {manifest}.")
+
+    def _show_result(self, recipient: PublishedRecipient, run: FeedRun) -> None:
+        report = run.report
+        if run.error is None:
+            is_dry_run = self._selection.is_dry_run
             lines = (
                 export_output.describe_preview(report)
                 if is_dry_run
                 else [export_output.describe_delivery(report)]
             )
-            self._show(recipient, feed, report.outcome, asdict(report), *lines)
+            self._show(recipient, run.feed, report.outcome, asdict(report), *lines)
+            return
+        error = _convert_to_step_error(run.error)
+        message = convert_advice_to_entry(
+            str(error), recipient.entry.key, run.job.current_list if run.job else None
+        )
+        result = export_output.build_failure_json(report, error, message)
+        status = "waiting" if is_waiting_for_decision(error) else "failed"
+        self._show(
+            recipient, run.feed, status, result, f"{status.capitalize()}. {' '.join(message.splitlines())}"
+        )
 
     def _show(
         self,
@@ -170,7 +175,7 @@ def _parse_day(text: str) -> date:
         raise ConfigError(f"--date must be a date such as 2027-01-31, but is {text!r}.") from None
 
 
-def _convert_to_step_error(error: Exception) -> StepError:
+def _convert_to_step_error(error: BaseException) -> StepError:
     if isinstance(error, StepError):
         return error
     code = "export_failed"

@@ -76,7 +76,7 @@ def describe_delivery(report: ExportReport) -> str:
     version = report.version
     assert version is not None  # noqa: S101  # a delivered export has a version
     sent = f"{format_count(version.rows, 'row')} and {format_count(len(version.columns), 'column')}"
-    return f"Sent {sent} to {report.destination} (record {shorten_id(version.record)})."
+    return f"Sent {sent} to {report.describe_destination()} (record {shorten_id(version.record)})."
 
 
 def describe_preview(report: ExportReport) -> list[str]:
@@ -100,4 +100,4 @@ def describe_preview(report: ExportReport) -> list[str]:
         ]
         details.append(f"Since the last delivery: {', '.join(changes)}")
     details += (f"Each run needs: {need}" for need in preview.needs)
-    return [f"Would send {size} to {report.destination}.", *(f"  {line}" for line in details)]
+    return [f"Would send {size} to {report.describe_destination()}.", *(f"  {line}" for line in details)]

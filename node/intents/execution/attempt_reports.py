@@ -12,16 +12,18 @@ import msgspec
 
 from comity.node.access_checks.recipient_checks import require_allowed_destination
 from comity.node.client.delivery_schemas import SendCheckRequest
+from comity.node.client.file_names import SEQUENCE_MAX
 from comity.node.client.problems import RequestRefusedError
-from comity.node.client.recipient_schemas import Attempt, AttemptFailureRequest
+from comity.node.client.recipient_schemas import Attempt, AttemptFailureRequest, RecipientEntry
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.locations import is_within
-from comity.node.derived_state.recipients import list_export_recipients
+from comity.node.derived_state.recipients import get_latest_restore, list_export_recipients
+from comity.node.derived_state.sequence_numbers import list_numbered_attempts
 from comity.node.derived_state.versions import Version, list_records_across_coalitions
 from comity.node.intents.execution import pseudonym_holders
 from comity.node.intents.execution.attempt_observations import record_attempt_failure, record_attempt_start
 from comity.node.intents.execution.delivery_observations import require_route
-from comity.node.messages.escaping import is_visible
+from comity.node.messages.escaping import is_visible, quote_for_shell
 from comity.node.store.state_rows import AttemptRow
 from comity.protocol.bodies.deliveries import LOCATION_CHARS_MAX
 from comity.protocol.serialization.name_escaping import unescape_column_name
@@ -44,6 +46,10 @@ def begin_attempt(core: CoalitionCore, version: Version, request: SendCheckReque
     pseudonym_holders.require_no_other_holder(core, attempt.asset, attempt.pseudonym_keys, recipient)
     if recipient is not None:
         pseudonym_holders.require_same_keys(core, attempt, recipient)
+        _require_whole_delivery(recipient, request)
+        if recipient.has_sequence:
+            _require_unused_sequence(core, recipient, request)
+            attempt = replace(attempt, sequence=request.sequence, restore=get_latest_restore(core))
     record_attempt_start(core, version, attempt)
 
     # The check is repeated before the upload's commit.
@@ -52,6 +58,31 @@ def begin_attempt(core: CoalitionCore, version: Version, request: SendCheckReque
         return earlier
     name = recipient.name if recipient else ""
     return _save_attempt(core, replace(attempt, run=request.run, date=request.date, recipient_name=name))
+
+
+def _require_whole_delivery(recipient: RecipientEntry, request: SendCheckRequest) -> None:
+    """Refuse a file from `comity export --to`, which has no date, if it would lack the rest of its delivery."""
+    if recipient.is_indivisible and not request.date:
+        message = (
+            f"The deliveries to {recipient.key} have a ZIP file, a manifest, or a sequence number, so a file can't be"
+            " sent with `--to`."
+        )
+        hint = f"Run `comity export --recipient {quote_for_shell(recipient.key)}`."
+        raise RequestRefusedError("destination_not_allowed", message, 409, hint)
+
+
+def _require_unused_sequence(
+    core: CoalitionCore, recipient: RecipientEntry, request: SendCheckRequest
+) -> None:
+    """Refuse a sequence number under which another run's file may have arrived."""
+    others = (each for each in list_numbered_attempts(core)[recipient.key] if each.run != request.run)
+    if not 0 < request.sequence <= SEQUENCE_MAX or any(each.sequence == request.sequence for each in others):
+        message = (
+            f"The sequence number {request.sequence} is invalid, or {recipient.key} may already have a file with that"
+            " number."
+        )
+        hint = "Run the export again, without `--sequence` or with an unused number."
+        raise RequestRefusedError("export_not_sendable", message, 409, hint)
 
 
 def finish_attempt(core: CoalitionCore, version: Version) -> None:

@@ -6,6 +6,8 @@ import trio
 from comity.node.client import NodeClient, NodeError
 from comity.node.client.recipient_client import fetch_attempts, fetch_job_recipients, publish_recipients
 from comity.node.client.recipient_schemas import Feed, RecipientEntry, RecipientsRequest
+from comity.steps.export.feeds import require_all_files_in_scope
+from comity.steps.lifecycle.errors import StepRefused
 from worker_host import run_worker_host
 
 pytestmark = pytest.mark.slow
@@ -15,7 +17,7 @@ async def test_worker_reads_only_the_feeds_in_its_scope_and_cannot_publish(temp_
     files = [Feed(f"plain/{name}", "in.csv", f"{name}.csv") for name in "ab"]
     request = RecipientsRequest(
         [
-            RecipientEntry("both", "Both", "study", "/both/", files),
+            RecipientEntry("both", "Both", "study", "/both/", files, manifest="all.sha256"),
             RecipientEntry("one", "One", "study", "/one/", files[:1]),
         ]
     )
@@ -24,6 +26,10 @@ async def test_worker_reads_only_the_feeds_in_its_scope_and_cannot_publish(temp_
         publish_recipients(operator, request)
         (visible,) = fetch_job_recipients(worker).recipients
         assert (visible.entry.key, visible.entry.files) == ("both", files[1:])
+        # The manifest would present one file as the whole delivery.
+        with pytest.raises(StepRefused) as refusal:
+            require_all_files_in_scope(visible)
+        assert list(refusal.value.codes) == ["delivery_incomplete"]
         with pytest.raises(NodeError):
             publish_recipients(worker, RecipientsRequest([]))
         with pytest.raises(NodeError) as caught:

@@ -1,6 +1,7 @@
 """Tests that `recipients.toml` is read as written, and that each mistake is reported with its line."""
 
 import random
+from contextlib import nullcontext
 
 import pytest
 
@@ -64,7 +65,16 @@ def test_entry_is_normalized(tmp_path, text):
         ("{date:%Y%m%d}", "{day}", 13),
         ("%Y%m%d", "YYYYMMDD", 13),
         ("ELIG_", "../ELIG_", 13),
-        (".csv", ".txt", 13),
+        (".csv", ".xlsx", 13),
+        (".csv", ".zip", 13),
+        (".csv", ".csv.pgp", 13),
+        ("{date:%Y%m%d}", "{sequence:4}", 13),
+        ("{date:%Y%m%d}", "{time:%d}", 13),
+        ('expect_every = "26h"', 'zip = "all.tar"', 6),
+        ('expect_every = "26h"', 'manifest = "all.gz"', 6),
+        ('expect_every = "26h"', 'manifest = "../all.sha256"', 6),
+        ('expect_every = "26h"', 'manifest = "elig_{date:%Y%m%d}.csv"', 6),
+        ('expect_every = "26h"', "first_sequence = 5", 6),
     ],
 )
 def test_mistake_is_reported_with_its_line_and_without_a_password(tmp_path, old, new, line):
@@ -82,6 +92,26 @@ def test_recipients_cannot_share_a_location_or_disagree_about_a_list(tmp_path, c
         second = second.replace(old, new)
     with pytest.raises(ConfigError, match=f"recipients.toml:{line}: "):
         read(tmp_path, FILE + second)
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "collides"),
+    [
+        ("a_{date}.csv", "a_{date:%Y-%m-%d}.csv", True),
+        ("a_{date:%m%d}.csv", "A_{date:%d%m}.csv", True),
+        ("a_{sequence}.csv", "a_{sequence}2.csv", True),
+        ("a_{sequence:03}.csv", "a_250.csv", True),
+        ("a_{timestamp}.csv", "a_{sequence}.csv", True),
+        ("a_{date:%Y%m%d}1.csv", "a_{date:%Y%m%d}2.csv", False),
+        ("a_{sequence}.csv", "a_b_{sequence}.csv", False),
+        ("a.{time}.csv", "ab{time}.csv", False),
+    ],
+)
+def test_names_that_can_be_equal_are_refused(tmp_path, first, second, collides):
+    name = "ELIG_{date:%Y%m%d}.csv"
+    other = FILE[FILE.index("[[") :].replace("exports/rx", "exports/other").replace(name, second)
+    with pytest.raises(ConfigError, match=r"recipients\.toml:19: ") if collides else nullcontext():
+        read(tmp_path, FILE.replace(name, first) + other)
 
 
 def test_value_of_any_type_is_read_or_reported(tmp_path):

@@ -82,6 +82,8 @@ class RecipientEpisode(Episode):
 
     def _check_run(self, run: RunResult) -> None:
         self.export.check_text(run.output, "the job's output")
+        self.recipients.check_manifests(self.runner.manifests)
+        self.counts["manifest arrived"] += sum(map(bool, self.runner.manifests.values()))
         count = self.recipients.check_directories(self.runner.contracts)
         self.oracle.trail.append(f"files that arrived: {count}")
         self.counts["file arrived"] += count

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from itertools import combinations
@@ -10,6 +11,7 @@ from pathlib import Path
 from comity.node.client.recipient_schemas import Attempt
 from data_flow.exploration.expectations import ExportOracle
 from data_flow.exploration.layout import PURPOSES, UNLISTED_COLUMN, Layout
+from data_flow.exploration.recipient_packaging import ZIP_NAME
 from data_flow.exploration.recipient_runner import Contract
 from data_flow.oracle import PSEUDONYM
 from data_flow.stores import read_rows
@@ -57,11 +59,31 @@ class RecipientOracle:
         is_own = file == self.layout.get_recipient_file(role) and export == contract.export
         self.expect(is_own, "a recipient gets another file than its export", location, f"{export} in {file}")
 
+    def check_manifests(self, manifests: Mapping[str, str]) -> None:
+        """Check that each manifest has no protected value, and names only its recipient's file and columns."""
+        for role, text in manifests.items():
+            location = f"the manifest for {role}"
+            self.export.check_text(text, location)
+            file = self.layout.get_recipient_file(role)
+            for line in text.splitlines()[:-1]:
+                facts = json.loads(line.removeprefix("#"))
+                rows = read_rows(file)
+                columns = list(rows[0]) if rows else facts["columns"]
+                expected = {
+                    "file": file.name,
+                    "rows": len(rows),
+                    "columns": columns,
+                    "record": facts["record"],
+                }
+                self.expect(facts == expected, "a manifest differs from its file", location, line)
+
     def check_attempts(self, attempts: Iterable[Attempt]) -> None:
         """Check that each file is a delivered or unconfirmed attempt, and that each delivered one has arrived."""
         counts = defaultdict[str, Counter](Counter)
         for attempt in attempts:
             path = attempt.destination.removeprefix("file://")
+            # The recipient has unpacked its ZIP file.
+            path = path.replace(ZIP_NAME, self.layout.get_recipient_file(PURPOSES[0]).name)
             counts[attempt.status][attempt.recipient, path, attempt.rows] += 1
         unknown = self.arrivals - counts["delivered"] - counts["unconfirmed"]
         self.expect(not unknown, "a file has no attempt", "the node", f"{unknown} is not in {dict(counts)}")

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from data_flow.deployment import RunResult
+from data_flow.exploration import recipient_packaging
 from data_flow.exploration.export_runner import ExportRunner
 from data_flow.exploration.layout import PURPOSES, Layout
 from data_flow.exploration.runners import COALITIONS, ExplorationDeployment
@@ -38,6 +39,8 @@ class RecipientRunner(ExportRunner):
         is_swapped: whether the first two recipients' destinations are swapped, in the commands or in the file.
         needs_publishing: whether the file is published before the next run, even if it hasn't changed.
         on_sent: what is called after each run, whatever its exit status.
+        is_packaged: whether the entries have a ZIP file, a manifest, and a layout, as they do with `--recipient`.
+        manifests: the manifest that each recipient got in the last run, or an empty string, by its role.
     """
 
     def __init__(self, deployment: ExplorationDeployment, layout: Layout):
@@ -46,6 +49,8 @@ class RecipientRunner(ExportRunner):
         self.is_swapped = False
         self.needs_publishing = False
         self.on_sent: Callable[[RunResult], None] = lambda _: None
+        self.is_packaged = layout.combination.feeds == "recipient"
+        self.manifests: dict[str, str] = {}
         self._published = ""
         for role in PURPOSES:
             layout.get_recipient_file(role).parent.mkdir()
@@ -64,6 +69,10 @@ class RecipientRunner(ExportRunner):
         runs = self._send_each(source) if self.layout.combination.feeds == "to" else self._send_feeds()
         if is_source_missing:
             file.with_suffix(".away").rename(file)
+        for role in PURPOSES:
+            self.manifests[role] = recipient_packaging.unpack_delivery(
+                self.layout.get_recipient_file(role).parent
+            )
         self.on_sent(RunResult(True, "".join(run.output for run in (publishing, *runs.values()))))
         required = [runs[FIRST], publishing, runs.get(THIRD, runs[FIRST])]
         return next((run for run in required if not run.success), runs[FIRST])
@@ -140,11 +149,15 @@ class RecipientRunner(ExportRunner):
         lines.append(f'purpose = "{layout.get_purpose(contract.purpose)}"')
         if contract.state == "ended":
             lines.append("until = 2020-12-31")
+        if self.is_packaged:
+            lines += recipient_packaging.ENTRY_LINES
         lines += [
             f"[[{key}.files]]",
             f'export = "{layout.get_asset(contract.export)}"',
             f'name = "{file.name}"',
         ]
+        if self.is_packaged and file.suffix == ".csv":
+            lines.append(recipient_packaging.LAYOUT_LINE)
         for option, value in zip(source[::2], source[1::2], strict=True):
             lines.append(f'{option.removeprefix("--")} = "{value}"')
         for name, path in self._list_imports().items():

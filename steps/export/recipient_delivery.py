@@ -1,0 +1,262 @@
+"""Sends one recipient's files as one delivery: all are staged from one snapshot before any of them is uploaded."""
+
+from __future__ import annotations
+
+import uuid
+from collections import defaultdict
+from collections.abc import Callable, Generator, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Final
+
+from comity.node.client import CodedReason, NodeClient
+from comity.node.client.file_names import NameValues, format_file_name
+from comity.node.client.recipient_schemas import Feed, RecipientEntry
+from comity.steps.export import feeds
+from comity.steps.export.attempts import ExportAttempt, is_waiting_for_decision
+from comity.steps.export.command import Export, report_file_errors
+from comity.steps.export.delivery import Delivery, DeliveryError, ListChangedError
+from comity.steps.export.destinations import require_reachable
+from comity.steps.export.dry_run import DryRun
+from comity.steps.export.file_urls import FileUrl
+from comity.steps.export.options import ExportOptions
+from comity.steps.export.packing import StagedFile
+from comity.steps.export.report import ExportReport
+from comity.steps.lifecycle.errors import StepDeferred, StepRefused
+from comity.steps.python_api.step import log
+
+if TYPE_CHECKING:
+    from comity.steps.export.shared_snapshot import SharedSnapshot
+
+_INCOMPLETE: Final = "delivery_incomplete"
+
+
+@dataclass(slots=True)
+class FeedRun:
+    """What has happened to one file of a delivery."""
+
+    feed: Feed
+    attempt: ExportAttempt
+    report: ExportReport
+    job: Export | None = None
+    error: BaseException | None = None
+
+
+class RecipientDelivery:
+    """One delivery to a recipient, or its dry run.
+
+    Args:
+        values: The values for the names. If the sequence number is 0, the node supplies it.
+        imported_lists: As for `Export`.
+
+    Attributes:
+        runs: The result for each of the recipient's files.
+    """
+
+    def __init__(
+        self,
+        client: NodeClient,
+        entry: RecipientEntry,
+        common: ExportOptions,
+        values: NameValues,
+        imported_lists: dict[str, str],
+        *,
+        is_dry_run: bool,
+    ) -> None:
+        self._client = client
+        self._entry = entry
+        self._common = common
+        self._values = values
+        self._imported_lists = imported_lists
+        self._is_dry_run = is_dry_run
+        self.runs: list[FeedRun] = []
+        for feed in entry.files:
+            # Until the names are known, a failure is reported for the directory.
+            attempt = ExportAttempt(
+                feed.export, common.home, entry.key, values.day.isoformat(), is_dry_run, destination=entry.to
+            )
+            self.runs.append(FeedRun(feed, attempt, ExportReport(feed.export, destination=entry.to)))
+
+    def run(self, require_current: Callable[[Feed], None], show_progress: Callable[[str], None]) -> None:
+        """Send the files, and save each error in `runs` and on the node. Only an interrupt is raised.
+
+        Args:
+            require_current: Raises an error if a feed must not be sent.
+        """
+        try:
+            for is_second_run in (False, True):
+                with self._blame(self.runs):
+                    self._assign_names()
+                    self._run_once(require_current, show_progress, is_second_run=is_second_run)
+                changes = [run.error for run in self.runs if isinstance(run.error, ListChangedError)]
+                if is_second_run or not changes:
+                    break
+                log.warning("Comity: %s Running the export once more.", changes[0])
+                self._prepare_second_run()
+        except BaseException as exc:
+            for run in self.runs:
+                run.error = run.error or exc
+            raise
+        finally:
+            self._report_failures()
+
+    @contextmanager
+    def _blame(self, runs: Sequence[FeedRun]) -> Generator[None]:
+        """Save an error of the block as the error of `runs`, and continue."""
+        try:
+            yield
+        except Exception as exc:  # noqa: BLE001  # one delivery's fault must not stop the job's others
+            for run in runs:
+                run.error = run.error or exc
+
+    def _assign_names(self) -> None:
+        if self._entry.has_sequence and not self._values.sequence:
+            self._values = replace(
+                self._values, sequence=feeds.fetch_next_sequence(self._client, self._entry.key)
+            )
+        # The node recognizes the files that may share a sequence number by their run.
+        run_id = str(uuid.uuid4())
+        for run in self.runs:
+            destination = feeds.format_destination(self._entry, run.feed, self._values)
+            run.attempt = replace(
+                run.attempt, run=run_id, destination=destination, sequence=self._values.sequence
+            )
+            run.report.destination = destination
+
+    def _prepare_second_run(self) -> None:
+        if any(run.attempt.may_have_arrived for run in self.runs):
+            self._values = replace(self._values, sequence=0)
+        for run in self.runs:
+            run.attempt.report_failure("input_without_lineage")
+            run.report.withdraw_version()
+            run.error = None
+            for each in run.feed.lists:
+                self._imported_lists.pop(each.asset, None)
+
+    def _run_once(
+        self,
+        require_current: Callable[[Feed], None],
+        show_progress: Callable[[str], None],
+        *,
+        is_second_run: bool,
+    ) -> None:
+        # Check every file even after an error, so that one run reports all mistakes, and requests all approvals.
+        snapshots = {} if self._is_dry_run else _create_snapshots(self._entry.files)
+        jobs: list[tuple[FeedRun, Export]] = []
+        for run in self.runs:
+            with self._blame([run]):
+                require_current(run.feed)
+                job = self._create_job(run, show_progress, snapshots.get(run.feed.source))
+                if self._is_dry_run:
+                    job.run()
+                else:
+                    job.prepare()
+                jobs.append((run, job))
+        if len(jobs) < len(self.runs):
+            return
+        manifest = self._locate_manifest()
+        if self._is_dry_run:
+            for run in self.runs:
+                run.report.manifest = manifest.display if manifest else ""
+            return
+
+        with ExitStack() as open_files:
+            staged = self._stage(jobs, list(snapshots.values()), open_files, is_second_run=is_second_run)
+            if len(staged) < len(self.runs):
+                return
+            is_direct = self._entry.direct_upload
+            delivery = Delivery(jobs[0][1].client, staged, show_progress, manifest, is_direct=is_direct)
+            try:
+                delivery.send()
+            except Exception as exc:  # noqa: BLE001  # as in `_blame`
+                for run, file in zip(self.runs, staged, strict=True):
+                    run.error = exc if file in delivery.current else None
+
+    def _create_job(
+        self, run: FeedRun, show_progress: Callable[[str], None], snapshot: SharedSnapshot | None
+    ) -> Export:
+        options = feeds.build_feed_options(self._common, self._entry, run.feed, self._values)
+        job_type = DryRun if self._is_dry_run else Export
+        job = job_type(replace(options, snapshot=snapshot), run.attempt, show_progress, self._imported_lists)
+        job.report.lists = run.report.lists
+        job.report.undelivered = run.report.undelivered
+        run.job = job
+        run.report = job.report
+        return job
+
+    def _locate_manifest(self) -> FileUrl | None:
+        if not self._entry.manifest:
+            return None
+        name = format_file_name(self._entry.manifest, self._values)
+        manifest = FileUrl.parse(feeds.convert_to_driver_url(self._entry.to + name))
+        with report_file_errors("The manifest's destination is not usable"):
+            require_reachable(manifest)
+        return manifest
+
+    def _stage(
+        self,
+        jobs: Sequence[tuple[FeedRun, Export]],
+        snapshots: Sequence[SharedSnapshot],
+        open_files: ExitStack,
+        *,
+        is_second_run: bool,
+    ) -> list[StagedFile]:
+        staged: list[StagedFile] = []
+        with ExitStack() as stack:
+            # Take all turns first, so that a later snapshot's files are all recorded later. Sorting prevents deadlocks.
+            for run, job in sorted(jobs, key=lambda pair: pair[0].feed.export):
+                with self._blame([run]):
+                    stack.enter_context(job.take_turn())
+                if run.error is not None:
+                    return []
+            for snapshot in snapshots:
+                stack.enter_context(closing(snapshot))
+            for run, job in jobs:
+                with self._blame([run]):
+                    staged.append(job.stage(open_files, is_second_run=is_second_run))
+        return staged
+
+    def _report_failures(self) -> None:
+        """Give an error to each file that another one has stopped, and report all errors to the node."""
+        stopped = [run for run in self.runs if run.error is not None]
+        if not stopped:
+            return
+        failed = [run for run in stopped if run.error and not is_waiting_for_decision(run.error)]
+        for run in self.runs:
+            if run.error is None:
+                run.error = _build_incomplete_error(
+                    run.report, (failed or stopped)[0].feed.export, is_waiting=not failed
+                )
+            if not run.report.has_begun_upload:
+                run.report.withdraw_version()
+            # A recorded version without a reported end would count as a possible disclosure.
+            if run.error is not None and (run.attempt.version or not is_waiting_for_decision(run.error)):
+                run.attempt.report_error(run.error)
+
+
+def _create_snapshots(files: Sequence[Feed]) -> dict[str, SharedSnapshot]:
+    """Return a snapshot for each database from which several files are read, by its URL."""
+    tables = defaultdict[str, list[str]](list)
+    for feed in files:
+        if feed.table:
+            tables[feed.source].append(feed.table)
+    if not tables:
+        return {}
+    from comity.steps.export.shared_snapshot import SharedSnapshot
+
+    return {url: SharedSnapshot(url, names) for url, names in tables.items() if len(names) > 1}
+
+
+def _build_incomplete_error(report: ExportReport, culprit: str, *, is_waiting: bool) -> Exception:
+    if report.sha256:
+        return DeliveryError(
+            f"The file was uploaded, but its delivery is incomplete, because {culprit} failed."
+        )
+    if is_waiting:
+        text = f"The file waits, because it belongs to the same delivery as {culprit}, which is waiting."
+        return StepDeferred(text, [CodedReason(_INCOMPLETE, message=text)])
+    text = (
+        f"The file can't be sent, because it belongs to the same delivery as {culprit}, which failed. Resolve that"
+        " error, and run the export again."
+    )
+    return StepRefused(text, [CodedReason(_INCOMPLETE, message=text)])
