@@ -154,6 +154,16 @@ def find_replaced_columns(names: Collection[str], permitted: PermittedOutput) ->
     }
 
 
+def find_needed_columns(names: Sequence[str], permitted: PermittedOutput) -> set[str]:
+    """Return the columns that a permit allows, filters rows by, or counts."""
+    changes = resolve_column_obligations(names, permitted)
+    needed = {change.column for change in changes if change.code in ROW_FILTERS}
+    needed.update(permitted.filter_allowed_columns(names))
+    for obligation in resolve_count_obligations(names, permitted):
+        needed.update(obligation.columns)
+    return needed
+
+
 def find_filter_columns(names: Collection[str], permitted: PermittedOutput) -> list[str]:
     """Return the columns in `names` that the permit uses to filter out rows."""
     filter_columns: list[str] = []

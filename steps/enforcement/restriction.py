@@ -18,13 +18,12 @@ from typing import Any, Final, cast
 import numpy as np
 
 from comity.node.client import PermittedOutput, WithheldData
-from comity.protocol.decision_inputs.value_obligations import ROW_FILTERS
 from comity.steps.enforcement import original_types
 from comity.steps.enforcement.column_names import (
+    find_needed_columns,
     find_replaced_columns,
     require_count_columns,
     require_unambiguous_names,
-    resolve_column_obligations,
     resolve_count_obligations,
 )
 from comity.steps.enforcement.empty_exports import restrict_empty_export
@@ -183,11 +182,7 @@ def _restrict_whole_table(value: object, permitted: PermittedOutput) -> Restrict
     if isinstance(value, pd.DataFrame) and (permitted.columns or not permitted.all_columns):
         # Drop withheld columns first, so that a withheld column that Arrow can't convert doesn't cause a refusal.
         frame: Any = value
-        changes = resolve_column_obligations(names, permitted)
-        needed_columns = {change.column for change in changes if change.code in ROW_FILTERS}
-        needed_columns.update(permitted.filter_allowed_columns(names))
-        for obligation in resolve_count_obligations(names, permitted):
-            needed_columns.update(obligation.columns)
+        needed_columns = find_needed_columns(names, permitted)
         dropped = [name for name in names if name not in needed_columns]
         value = frame.drop(columns=dropped)
     table = with_layout(convert_to_arrow(value), layout)

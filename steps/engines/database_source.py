@@ -5,7 +5,7 @@ Exports, agents' queries, and pooled queries all read databases in this way.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import Any, Final
@@ -64,9 +64,7 @@ def open_database_source(
     `ConnectedTable.open_snapshot` takes the locks, retries after a reload, and checks for row-level security.
     """
     with target.open_snapshot(hide_values=True), ExitStack() as stack:
-        if target.engine.dialect == "postgresql":
-            # A commit would make the server compute all unread rows of an abandoned cursor.
-            stack.callback(target.engine.connection.rollback)
+        stack.callback(target.engine.abandon_reads)
         yield DatabaseSource(target, is_canceled)
 
 
@@ -112,8 +110,8 @@ class DatabaseSource:
         """Return an Arrow batch reader, which raises `EngineFailedError` if its rows may not be the hashed ones.
 
         Args:
-            subquery: The rows to read, which the caller limits to a partition that was found. The default is the whole
-                table, in which every row must then belong to one of the partitions found, if there are any.
+            subquery: The rows to read, which the caller limits to a partition that was found, if there is one. The
+                default is the whole table, in which every row must then belong to one of the partitions found.
         """
         with self._translate_errors():
             if not subquery:
@@ -121,6 +119,22 @@ class DatabaseSource:
             reader = self.target.engine.open_row_reader(subquery or self.target.sql)
         batches = self._iter_batches(reader, is_whole_table=not subquery)
         return pa.RecordBatchReader.from_batches(reader.schema, batches)
+
+    def build_column_subquery(self, names: Sequence[str]) -> str:
+        columns = ", ".join(map(self.target.engine.quote_identifier, names))
+        return f"(select {columns} from {self.target.sql})"
+
+    def get_column_access(self) -> dict[str, bool]:
+        with self._translate_errors():
+            return self.target.engine.get_column_access(self.target.sql)
+
+    def count_rows(self) -> int:
+        with self._translate_errors():
+            return self.target.engine.count_rows(self.target.sql)
+
+    def has_equal_spellings(self, column: str) -> bool:
+        with self._translate_errors():
+            return self.target.engine.has_equal_spellings(self.target.sql, column)
 
     def _iter_batches(self, reader: Any, *, is_whole_table: bool) -> Iterator[Any]:
         target = self.target

@@ -146,6 +146,8 @@ class Engine(ABC):
     def __init__(self, connection: Any) -> None:
         self.connection = connection
         self.temporaries: list[str] = []
+        self.batch_rows_max = BATCH_ROWS
+        """A limit that a reader of wide rows can lower. Only PostgreSQL and DuckDB apply it."""
 
     @classmethod
     def accepts_connection(cls, candidate: object) -> bool:
@@ -232,6 +234,15 @@ class Engine(ABC):
     def start_snapshot(self, table: str) -> None:  # noqa: B027  # most engines' snapshots need no lock
         """Wait for any reload of a table, which may not exist. Call this first in a read-only transaction."""
 
+    @contextmanager
+    def hold_snapshot(self, tables: Sequence[str]) -> Generator[None]:
+        """Make all read-only transactions in the block see the same state of `tables`, if the engine can do that."""
+        del tables
+        yield
+
+    def abandon_reads(self) -> None:  # noqa: B027  # most engines compute no rows that nobody fetches
+        """Discard the unread rows of a read-only transaction. Call this last in the transaction."""
+
     def require_valid_snapshot(self) -> None:  # noqa: B027
         """Raise `EngineUnavailableError` if the rows read so far may be wrong, because a table was replaced.
 
@@ -283,6 +294,27 @@ class Engine(ABC):
     @abstractmethod
     def get_column_types(self, rows: str) -> dict[str, str]:
         """Return the engine's type name for each column of a table or query, without reading any rows."""
+
+    def get_column_access(self, table: str) -> dict[str, bool]:
+        """Return whether the login may read each of a table's columns. Most engines grant only whole tables."""
+        return dict.fromkeys(self.get_column_types(table), True)
+
+    def has_equal_spellings(self, rows: str, column: str) -> bool:
+        """Check whether a case-insensitive column has values that the engine equates, although they differ."""
+        name = self.quote_identifier(column)
+        values = f"(select {name} as v from {rows} comity_rows)"
+        kind = next(iter(self.get_column_types(values).values()))
+        # An enum, whose name in PostgreSQL is qualified, would reject the two test values.
+        if self.get_type_family(kind) != "text" or ("." in kind and not kind.endswith(".citext")):
+            return False
+        tests = f"(select v from {values} comity_rows where 1 = 0 union all select 'a' union all select 'A')"
+        if self.count_rows(f"(select distinct v from {tests} comity_rows)") > 1:
+            return False
+        spelling = self.build_exact_match_key_sql(self.cast("v", "text"))
+        groups = (
+            f"select 1 as n from {values} comity_rows group by v having min({spelling}) <> max({spelling})"
+        )
+        return self.has_rows(f"({groups})")
 
     @abstractmethod
     def get_type_family(self, name: str) -> TypeFamily:

@@ -8,6 +8,7 @@ a reader takes its locks with a query, and starts again if the catalog has chang
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import AbstractContextManager, closing
 from typing import Any, Final
 
@@ -19,6 +20,8 @@ _CONNECTION_DEFAULTS: Final = {
     "keepalives_idle": "10",
     "keepalives_interval": "5",
     "fallback_application_name": "comity",
+    # A database whose encoding is SQL_ASCII would otherwise be decoded as ASCII.
+    "client_encoding": "UTF8",
 }
 _SNAPSHOT_ATTEMPTS: Final = 20
 """Each attempt outlasts one reload, so only a table that is reloaded without a pause uses them all."""
@@ -48,6 +51,11 @@ where locked.oid::regclass::text <> locked.oid::text and pg_get_indexdef(locked.
 
 It skips indexes, and temporary tables that the transaction has dropped.
 """
+_LOCK_WAIT_MS: Final = 100
+"""How long to wait for a table while another one is locked. After a second, the server would resolve a deadlock with a
+reload of both tables, possibly by canceling the reload.
+"""
+_LOCK_TIMED_OUT: Final = "55P03"
 _LOCK_NOT_ALLOWED: Final = ("42501", "42809")
 """The SQLSTATEs with which `LOCK TABLE` rejects a login or a kind of table."""
 
@@ -60,27 +68,56 @@ def connect_read_only(driver: Any, url: str, default_password: str = "") -> Abst
     return closing(connection)
 
 
-def start_locked_snapshot(engine: Engine, table: str) -> None:
-    """Lock a table, if it exists, and restart the transaction until its snapshot includes the table's latest reload.
+def start_locked_snapshot(engine: Engine, tables: Sequence[str]) -> None:
+    """Lock those of `tables` that exist, and restart the transaction until its snapshot includes their latest reloads.
 
     Raises:
-        `EngineUnavailableError`: if the table keeps changing.
+        `EngineUnavailableError`: if a table keeps changing.
     """
     previous = set[tuple[Any, ...]]()
     for _ in range(_SNAPSHOT_ATTEMPTS):
-        if engine.fetch_first_column(f"select to_regclass({engine.quote_literal(table)})") == [None]:
+        tables = [table for table in tables if _exists(engine, table)]
+        if not tables:
             return
-        engine.run(f"select from {table} limit 0")
+        if busy := _lock_tables(engine, tables):
+            # Wait for that table first, without holding any other lock.
+            tables = list(dict.fromkeys([busy, *tables]))
+            _restart_with_lock(engine, busy)
+            continue
         changes = set(engine.run(_CATALOG_CHANGES_SQL))
         # Another server's catalog can't be seen, so wait for its locks, and accept only a result that repeats.
         if any(is_foreign for _, _, is_foreign in changes):
-            changes.add((table, engine.count_rows(table) > 0))
+            changes.update((table, engine.count_rows(table) > 0) for table in tables)
         # A change that the previous attempt saw too was never committed.
         if changes <= previous:
             return
         previous = changes
-        _restart_with_lock(engine, table)
-    raise EngineUnavailableError(f"{table} was replaced each time that Comity tried to read it. Try again.")
+        _restart_with_lock(engine, tables[0])
+    names = " or ".join(tables)
+    raise EngineUnavailableError(f"{names} was replaced each time that Comity tried to read it. Try again.")
+
+
+def _exists(engine: Engine, table: str) -> bool:
+    return engine.fetch_first_column(f"select to_regclass({engine.quote_literal(table)})") != [None]
+
+
+def _lock_tables(engine: Engine, tables: Sequence[str]) -> str:
+    """Wait for a lock on the first table, and try to lock the others. Return a busy one, which ends the snapshot."""
+    engine.run(f"select from {tables[0]} limit 0")
+    for table in tables[1:]:
+        engine.run(f"set local lock_timeout = {_LOCK_WAIT_MS}")
+        try:
+            engine.run(f"select from {table} limit 0")
+        except Exception as exc:
+            if _get_sqlstate(exc) != _LOCK_TIMED_OUT:
+                raise
+            return table
+        engine.run("set local lock_timeout to default")
+    return ""
+
+
+def _get_sqlstate(error: Exception) -> str | None:
+    return getattr(getattr(error, "diag", None), "sqlstate", None)
 
 
 def _restart_with_lock(engine: Engine, table: str) -> None:
@@ -90,7 +127,7 @@ def _restart_with_lock(engine: Engine, table: str) -> None:
     try:
         engine.run(f"lock table {table} in access share mode")
     except Exception as exc:
-        if getattr(getattr(exc, "diag", None), "sqlstate", None) not in _LOCK_NOT_ALLOWED:
+        if _get_sqlstate(exc) not in _LOCK_NOT_ALLOWED:
             raise
         engine.connection.rollback()
         engine.run(BEGIN_SNAPSHOT_SQL)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import io
-from collections.abc import Generator
+from collections.abc import Generator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict, dataclass, replace
 from typing import Any, BinaryIO, cast
@@ -14,7 +14,7 @@ from comity.protocol.exchange.sidecar import read_sidecar_salt
 from comity.protocol.limits import BUNDLE_BYTES_MAX
 from comity.protocol.serialization.name_escaping import unescape_asset_names
 from comity.steps.export.file_urls import FileUrl
-from comity.steps.export.source import Source, SourceIdentity
+from comity.steps.export.source import ColumnReader, Source, SourceIdentity
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.python_api.location_base import AssetLocation
 from comity.steps.storage.content_digest import TABLE_CONTENT_MEDIA_TYPE, compute_content_digest
@@ -116,12 +116,30 @@ class FileSource(Source):
         self._verified = cast("FormattedFile", version.content).plaintext
 
     def open_reader(self) -> Any:
-        file = self._open_file()
         if self._url.file_format == "parquet":
-            _require_stored_index(ParquetTable(file).schema)
-            return to_batch_reader(read_written_cells(file, "parquet"))
+            return to_batch_reader(self._open_parquet())
+        file = self._open_file()
         stream = io.BytesIO(file) if isinstance(file, bytes) else cast("BinaryIO", file.open_view())
         return open_csv_reader(stream, self.expected_columns, **asdict(self._settings))
+
+    def open_column_reader(self) -> ColumnReader | None:
+        if self._url.file_format != "parquet":
+            return None
+        table = self._open_parquet()
+        names = table.columns
+
+        def read(positions: Sequence[int], batch_rows: int) -> Any:
+            return to_batch_reader(table.select([names[position] for position in positions]), batch_rows)
+
+        return ColumnReader(len(names), read) if names else None
+
+    def count_rows(self) -> int:
+        return len(self._open_parquet()) if self._url.file_format == "parquet" else super().count_rows()
+
+    def _open_parquet(self) -> ParquetTable:
+        file = self._open_file()
+        _require_stored_index(ParquetTable(file).schema)
+        return cast("ParquetTable", read_written_cells(file, "parquet"))
 
     def _open_file(self) -> OpenFile | bytes:
         if self._verified is not None:

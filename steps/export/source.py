@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any
 
-from comity.node.client import CodedReason, NodeClient
+from comity.node.client import CodedReason, NodeClient, PermittedOutput
 from comity.node.client.problems import format_truncated_list
 from comity.node.client.source_schemas import RecordedSource, SourceLookupRequest
 from comity.node.client.step_schemas import DatasetLocation
@@ -36,6 +36,23 @@ class SourceIdentity:
     sidecar_asset: str = ""
     sidecar_partition: str = ""
     is_file: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class ColumnReader:
+    """Reads some of a source's columns, any number of times.
+
+    Attributes:
+        count: The number of columns that can be read.
+        read: Returns an Arrow batch reader over the columns at some positions, with at most that many rows per batch.
+        unreadable: The names of any other columns, which the login may not read.
+        format_grant: Returns the statement that lets the login read some of those.
+    """
+
+    count: int
+    read: Callable[[Sequence[int], int], Any]
+    unreadable: Sequence[str] = ()
+    format_grant: Callable[[Sequence[str]], str] = str
 
 
 class Source(ABC):
@@ -94,6 +111,16 @@ class Source(ABC):
     @abstractmethod
     def open_reader(self) -> Any:
         """Return an Arrow batch reader over all rows."""
+
+    def open_column_reader(self) -> ColumnReader | None:
+        """Return a way to read single columns of a source that has no record, if its format has one."""
+        return None
+
+    def count_rows(self) -> int:
+        return sum(int(batch.num_rows) for batch in self.open_reader())
+
+    def require_consistent_pseudonyms(self, permitted: PermittedOutput) -> None:  # noqa: B027  # files compare exactly
+        """Refuse to pseudonymize a column in which values that the source treats as equal are spelled differently."""
 
 
 class SourceLocation(AssetLocation):

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cached_property
 from itertools import permutations
 from typing import Any, Final
 
-from comity.node.client import CodedReason
+from comity.node.client import CodedReason, PermittedOutput
 from comity.node.client.step_schemas import DatasetLocation
 from comity.node.client.stored_data_schemas import WriteEvidence
+from comity.protocol.decision_inputs.value_obligations import PSEUDONYM
+from comity.protocol.errors import ConfigError
+from comity.steps.enforcement.column_names import resolve_column_obligations
+from comity.steps.enforcement.obligations import build_invalid_column_error
 from comity.steps.engines.connections import ConnectedTable
 from comity.steps.engines.database_source import (
     DatabaseSource,
@@ -23,7 +27,8 @@ from comity.steps.engines.reading import is_table_media_type
 from comity.steps.engines.step_written_tables import is_view
 from comity.steps.engines.table import Table, TableName
 from comity.steps.export.database_urls import get_duckdb_path, open_engine
-from comity.steps.export.source import Source, SourceIdentity
+from comity.steps.export.shared_snapshot import SharedSnapshot
+from comity.steps.export.source import ColumnReader, Source, SourceIdentity
 from comity.steps.lifecycle.errors import ReadRefused
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.project_stores.stored_content import ProjectStoreInput
@@ -34,6 +39,7 @@ from comity.steps.storage.input_asset import InputAsset
 from comity.steps.storage.interfaces import UNBOUND, FileMissingError, MeasuredVersion, StoredVersion
 from comity.steps.tables.arrow import convert_to_arrow, pa
 
+_DIALECTS: Final = ("postgresql", "duckdb", "snowflake")
 _PARTIAL_SOURCE: Final = HiddenRowsRefusal(
     "export_not_sendable", "If you intend to export only what this login can see, add `--allow-row-security`."
 )
@@ -45,11 +51,19 @@ class TableSource(Source):
     Args:
         is_list: Whether the table is a filter list, which is read whole or not at all.
         allows_hidden_rows: Whether the user accepts that the database hides rows of a table that isn't a list.
+        snapshot: The snapshot to read from, if the table shares one with other tables of the same `location`.
     """
 
     def __init__(
-        self, location: str, table: str, *, is_list: bool = False, allows_hidden_rows: bool = False
+        self,
+        location: str,
+        table: str,
+        *,
+        is_list: bool = False,
+        allows_hidden_rows: bool = False,
+        snapshot: SharedSnapshot | None = None,
     ) -> None:
+        self._snapshot = snapshot
         self._table = Table(table, "unused")
         self._url = location
         self._is_list = is_list
@@ -64,12 +78,18 @@ class TableSource(Source):
 
     @contextmanager
     def _connect(self) -> Generator[ConnectedTable]:
-        with open_engine(self._url) as engine:
+        with self._snapshot.connect() if self._snapshot else open_engine(self._url) as engine:
             name = self._table.split_name(engine.resolve_unquoted_name)
             yield ConnectedTable(engine, name, self._table, hidden_rows_refusal=self._hidden_rows_refusal)
 
     def identify(self) -> SourceIdentity:
         with self._connect() as target:
+            if target.engine.dialect not in _DIALECTS:
+                raise ConfigError(
+                    "The --from server is not supported. Comity reads PostgreSQL 12 or later, but not other servers"
+                    " that use its protocol, such as Redshift or CockroachDB. Unload the table to a Parquet file, and"
+                    " export that file."
+                )
             if (dataset := target.get_dataset()) is None:
                 raise FileMissingError(f"Cannot find {target}. Check --table, and the login's privileges.")
             self._is_view = is_view(target)
@@ -108,13 +128,19 @@ class TableSource(Source):
     @cached_property
     def _source(self) -> DatabaseSource:
         """The table, in a transaction that starts only now, so that nothing is locked during a wait for a permit."""
+        self._start_shared_snapshot()
         target = self._stack.enter_context(self._connect())
         return self._stack.enter_context(open_database_source(target))
+
+    def _start_shared_snapshot(self) -> None:
+        if self._snapshot is not None and not self._is_list:
+            self._snapshot.start()
 
     def to_input_asset(self, lifecycle: StepLifecycle, location: AssetLocation) -> InputAsset[Any]:
         name = location.name
         media_type = lifecycle.fetch_recorded_media_type(name, location.asset.partition)
         if self._duckdb_path is not None and not is_table_media_type(media_type):
+            self._start_shared_snapshot()
             store = DuckDB(self._duckdb_path)
             stored = store.primary_storage.get_dataset_location(location.asset.slot)
             # The store would return the asset's rows, whichever table was named.
@@ -170,6 +196,42 @@ class TableSource(Source):
         except UnverifiedRowsError as exc:
             raise _build_changed_error(str(exc)) from None
         return pa.RecordBatchReader.from_batches(reader.schema, _iter_batches(reader))
+
+    def open_column_reader(self) -> ColumnReader | None:
+        source = self._source
+        engine = source.target.engine
+        access = source.get_column_access()
+        readable = [name for name, is_readable in access.items() if is_readable]
+
+        def read(positions: Sequence[int], batch_rows: int) -> Any:
+            engine.batch_rows_max = batch_rows
+            return source.open_reader(source.build_column_subquery([readable[each] for each in positions]))
+
+        def format_grant(names: Sequence[str]) -> str:
+            (login,) = engine.fetch_first_column("select current_user")
+            columns = ", ".join(map(engine.quote_identifier, names))
+            return f"GRANT SELECT ({columns}) ON {source.target.sql} TO {engine.quote_identifier(login)}"
+
+        unreadable = [name for name, is_readable in access.items() if not is_readable]
+        return ColumnReader(len(readable), read, unreadable, format_grant) if readable else None
+
+    def count_rows(self) -> int:
+        return self._source.count_rows()
+
+    def require_consistent_pseudonyms(self, permitted: PermittedOutput) -> None:
+        if self._stored_tables or not any(each.code == PSEUDONYM for each in permitted.obligations):
+            return
+        sent = permitted.filter_allowed_columns(self._source.get_column_access())
+        for obligation in resolve_column_obligations(sent, permitted):
+            if obligation.code == PSEUDONYM and self._source.has_equal_spellings(obligation.column):
+                lowercase = (
+                    f"lower(cast({self._source.target.engine.quote_identifier(obligation.column)} as text))"
+                )
+                raise build_invalid_column_error(
+                    obligation,
+                    "the database ignores case in that column, and the same value occurs in several spellings, which"
+                    f" would get different pseudonyms. In the table or in a view, normalize it to `{lowercase}`.",
+                )
 
 
 def _iter_batches(reader: Any) -> Iterator[Any]:

@@ -19,6 +19,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
 
+from comity.protocol.errors import ComityError
 from comity.protocol.limits import COLUMN_CHARS_MAX, COLUMNS_MAX
 from comity.protocol.serialization.name_escaping import escape_column_name
 from comity.steps.tables import csv_cells
@@ -105,7 +106,8 @@ def redact_errors[**P, R](function: Callable[P, R]) -> Callable[P, R]:
         error_type = ""
         try:
             return function(*args, **kwargs)
-        except UnwritableError:
+        except ComityError:
+            # Comity's own errors, such as that of a lost database connection, quote no values.
             raise
         except Exception as exc:  # noqa: BLE001  # a value's own class may raise any exception
             error_type = type(exc).__name__

@@ -146,13 +146,13 @@ class ParquetTable:
         """Return an iterator over batches of rows that contain only the columns in `names`."""
         return self.select(names).iter_batches()
 
-    def iter_batches(self) -> Iterator[Table]:
-        """Yield the table's rows in batches.
+    def iter_batches(self, batch_rows: int = 0) -> Iterator[Table]:
+        """Yield the table's rows in batches. A small `batch_rows` saves memory.
 
         Raises:
             `UnwritableError`: if the file is not valid Parquet, or was modified.
         """
-        batches = self.open_reader().iter_batches(BATCH_ROWS, self.selected_columns)
+        batches = self.open_reader().iter_batches(batch_rows or BATCH_ROWS, self.selected_columns)
         while (batch := read_next_batch(batches)) is not None:
             yield self._reorder_columns(pa.Table.from_batches([batch]))
 
@@ -173,10 +173,10 @@ class ParquetTable:
             return reader
 
 
-def to_batch_reader(table: ParquetTable) -> Any:
+def to_batch_reader(table: ParquetTable, batch_rows: int = 0) -> Any:
     """Wrap a Parquet table in an Arrow `RecordBatchReader`."""
     return pa.RecordBatchReader.from_batches(
-        table.schema, (batch for part in table.iter_batches() for batch in part.to_batches())
+        table.schema, (batch for part in table.iter_batches(batch_rows) for batch in part.to_batches())
     )
 
 

@@ -11,6 +11,7 @@ import threading
 from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Any, Final
+from weakref import WeakSet
 
 from comity.node.client.step_schemas import DatasetLocation
 from comity.steps.engines.engine_base import (
@@ -55,6 +56,7 @@ _TYPE_FAMILIES: Final[dict[TypeFamily, str]] = {
 }
 _WRITE_LOCKS: Final[dict[str, threading.Lock]] = {}
 """One lock per table name, because DuckDB detects no conflict between two writers that have no rows to delete."""
+_STREAM_ERROR_KIND: Final = re.compile(r"(Conversion|Out of Range|Invalid Input|Out of Memory|IO) Error")
 
 
 class DuckDBEngine(Engine):
@@ -72,12 +74,21 @@ class DuckDBEngine(Engine):
         self._is_writing = False
         self._constraints: list[tuple[str, str]] = []
         """The type and the columns of each constraint on the table whose rows are being replaced."""
+        self._row_readers = WeakSet[Any]()
+
+    def abandon_reads(self) -> None:
+        # An unfinished reader would keep the file open for as long as a traceback refers to it.
+        while self._row_readers:
+            self._row_readers.pop().close()
 
     def format_error(self, error: Exception, *, hide_values: bool) -> str:
         """Format a DuckDB error, identifying a violated key constraint by its columns.
 
         DuckDB doesn't store constraint names, and its own message would reveal the key values.
         """
+        # An error in a stream of rows arrives through Arrow, and only its text says what kind it is.
+        if hide_values and isinstance(error, OSError) and (kind := _STREAM_ERROR_KIND.match(str(error))):
+            return f"{kind[0]}. The error message is hidden, because it may contain a withheld value."
         if type(error).__name__ != "ConstraintException":
             return super().format_error(error, hide_values=hide_values)
         if str(error).startswith(("Constraint Error: NOT NULL", "Constraint Error: CHECK")):
@@ -286,7 +297,8 @@ class DuckDBEngine(Engine):
                 column = self.quote_identifier(name)
                 casts.append(f"cast({column} as {exact_type}) as {column}")
         exact = relation.select(f"* replace ({', '.join(casts)})") if casts else relation
-        reader = open_relation_reader(exact, BATCH_ROWS)
+        reader = open_relation_reader(exact, min(BATCH_ROWS, self.batch_rows_max))
+        self._row_readers.add(reader)
         marked = with_relation_type_markers(pa.Table.from_batches([], reader.schema), relation)
         return pa.RecordBatchReader.from_batches(marked.schema, reader)
 

@@ -253,6 +253,7 @@ class PostgreSQLEngine(Engine):
         self._type_families = dict(_TYPE_FAMILIES)
         self._type_names: dict[int, str] = {}
         self._hidden_rows_refusal: HiddenRowsRefusal | None = None
+        self._holds_snapshot = False
         self._column_cache: dict[str, dict[str, str]] | None = None
         """The cached column types of each table or query, or `None` outside this adapter's transactions.
 
@@ -320,6 +321,10 @@ class PostgreSQLEngine(Engine):
 
     @contextmanager
     def open_transaction(self, *, writes: bool) -> Generator[None]:
+        if self._holds_snapshot:
+            with self._open_savepoint():
+                yield
+            return
         connection = self.connection
         if connection.info.transaction_status and self.run("select txid_current_if_assigned()")[0][0]:
             raise EngineFailedError("The connection has uncommitted changes. Commit them first.")
@@ -344,8 +349,40 @@ class PostgreSQLEngine(Engine):
                 connection.rollback()
                 connection.autocommit = previous_autocommit
 
+    @contextmanager
+    def _open_savepoint(self) -> Generator[None]:
+        """Run a read within the held snapshot, and then undo its settings, its cursors, and any error."""
+        self.run(f"savepoint {(name := generate_temp_name())}")
+        try:
+            yield
+            if self.connection.info.transaction_status == _IN_TRANSACTION:
+                self.require_valid_snapshot()
+        finally:
+            self._hidden_rows_refusal = None
+            # If the connection was lost, the next read fails too.
+            with suppress(Exception):
+                self.run(f"rollback to {name}; release {name}")
+
     def start_snapshot(self, table: str) -> None:
-        start_locked_snapshot(self, table)
+        if self._holds_snapshot:
+            self.require_valid_snapshot()
+        else:
+            start_locked_snapshot(self, [table])
+
+    @contextmanager
+    def hold_snapshot(self, tables: Sequence[str]) -> Generator[None]:
+        with self.open_transaction(writes=False):
+            start_locked_snapshot(self, tables)
+            self._holds_snapshot = True
+            try:
+                yield
+            finally:
+                self._holds_snapshot = False
+
+    def abandon_reads(self) -> None:
+        # A commit would make the server compute all unread rows of an abandoned cursor.
+        if not self._holds_snapshot:
+            self.connection.rollback()
 
     def require_valid_snapshot(self) -> None:
         require_no_replaced_tables(self)
@@ -410,6 +447,13 @@ class PostgreSQLEngine(Engine):
                 self._type_names[oid], self._type_families[name] = name, kind or self.get_type_family(name)
         column_cache[rows] = {column: self._type_names[oid] for column, oid in column_oids}
         return dict(column_cache[rows])
+
+    def get_column_access(self, table: str) -> dict[str, bool]:
+        columns = self.run(
+            "select attname, has_column_privilege(attrelid, attnum, 'SELECT') from pg_attribute where attnum > 0"
+            f" and not attisdropped and attrelid = {self.quote_literal(table)}::regclass order by attnum"
+        )
+        return {name: bool(is_readable) for name, is_readable in columns}
 
     def get_type_family(self, name: str) -> TypeFamily:
         return self._type_families.get(name, "other")
@@ -547,11 +591,13 @@ class PostgreSQLEngine(Engine):
     def iter_row_batches(self, sql: str) -> Iterator[list[tuple[Any, ...]]]:
         self._execute(f"declare {(cursor := generate_temp_name())} no scroll cursor with hold for {sql}")
         try:
-            while batch := self._execute(f"fetch {BATCH_ROWS} from {cursor}")[1]:
+            while batch := self._execute(f"fetch {min(BATCH_ROWS, self.batch_rows_max)} from {cursor}")[1]:
                 yield batch
         finally:
-            with suppress(Exception):
-                self._execute(f"close {cursor}")
+            # In a held snapshot, the savepoint may already have closed it, and an error would fail the next read.
+            if not self._holds_snapshot:
+                with suppress(Exception):
+                    self._execute(f"close {cursor}")
 
     def compute_group_hashes(self, rows: str, types: Mapping[str, str]) -> list[tuple[str, int]]:
         cells = ", ".join(map(self.quote_identifier, types))

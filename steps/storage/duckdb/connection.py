@@ -67,6 +67,8 @@ _LOCK_HOLDER_PATTERN: Final = re.compile(r"PID (\d+)")
 _database_locks_guard: Final = threading.Lock()
 _database_locks: Final[dict[Path, threading.Lock]] = {}
 """One lock per database file, because a process can have a database open in only one mode at a time."""
+_held_connections: Final[dict[tuple[Path, int], Connection]] = {}
+"""The connections that `hold_duckdb` keeps open, by database file and thread."""
 
 
 class DatabaseBusyError(FileError):
@@ -104,6 +106,10 @@ def open_duckdb(
     duckdb = require_duckdb()
     deadline = time.monotonic() + busy_max_s
     path = path.absolute()
+    if not writes and (held := _held_connections.get((path, threading.get_ident()))) is not None:
+        with translate_duckdb_errors(path):
+            yield held
+        return
     with _acquire_database_lock(path, busy_max_s), translate_duckdb_errors(path):
         modes = GROUP_MODES if group else PRIVATE_MODES
         connection = _connect_when_free(duckdb, path, deadline, busy_max_s, modes, writes=writes)
@@ -113,6 +119,18 @@ def open_duckdb(
             if writes:
                 _remove_empty_wal(path)
             connection.close()
+
+
+@contextlib.contextmanager
+def hold_duckdb(path: Path) -> Generator[None]:
+    """Keep writers out of a database during the block. This thread's reads take turns on one connection."""
+    key = (path.absolute(), threading.get_ident())
+    with open_duckdb(path, writes=False) as connection:
+        _held_connections[key] = connection
+        try:
+            yield
+        finally:
+            _held_connections.pop(key, None)
 
 
 @contextlib.contextmanager
