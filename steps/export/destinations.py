@@ -2,7 +2,8 @@
 
 The destination changes in a single operation, the commit, after all bytes have been sent and their hash has been
 checked. The commit is a rename or a request to the object store. fsspec's file objects aren't used, because they
-also commit when they are closed or garbage collected after an error.
+also commit when they are closed or garbage collected after an error. The only exception is a direct upload to an SFTP
+server, which the user must ask for.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ import shlex
 import stat
 import tempfile
 import zlib
+from collections import deque
 from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass
 from functools import partial
@@ -31,6 +33,7 @@ from comity.steps.export.sftp import connect_sftp, rename_sftp_file, write_and_c
 from comity.steps.storage.disk.asset_folder import get_sidecar_path
 from comity.steps.storage.disk.file_system import PRIVATE_MODES, copy_permissions, flush_folder, replace_file
 from comity.steps.storage.disk.local_paths import require_writable_path
+from comity.steps.storage.exchange.bucket import ERROR_CHARS_MAX
 from comity.steps.storage.interfaces import FileError
 
 CHUNK_BYTES: Final = 1_048_576
@@ -48,6 +51,10 @@ _TEMPORARY_NAME: Final = re.compile(r"\.comity-(?P<machine>[0-9a-f]{16})-(?P<pid
 
 class CommitUnknownError(FileError):
     """Raised when the commit was requested but not confirmed. The destination has the previous or the new file."""
+
+
+class RenameFailedError(FileError):
+    """Raised when an SFTP server received the whole file, but didn't rename it. A rerun would send another copy."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,9 +114,14 @@ def require_reachable(destination: FileUrl) -> None:
                     pass
                 except FileNotFoundError:
                     raise FileNotFoundError("Its directory doesn't exist. Create it on the server") from None
+                with contextlib.suppress(OSError, TypeError):
+                    if stat.S_ISDIR(client.stat(destination.driver_path).st_mode):
+                        raise ConfigError(f"{destination.display} is a directory. Add the file's name.")
                 return
+            # Directory buckets accept only a prefix that ends in a slash.
+            folder = destination.path[1 : destination.path.rindex("/") + 1]
             try:
-                _call_s3(client, destination, "list_objects_v2", Prefix=destination.path[1:], MaxKeys=1)
+                _call_s3(client, destination, "list_objects_v2", Prefix=folder, MaxKeys=1)
             except PermissionError as exc:
                 # Unlike an invalid key, this error shows only that the writer may not list the bucket.
                 if "(AccessDenied)" not in str(exc.__cause__):
@@ -123,6 +135,8 @@ def upload_file(
     on_progress: Callable[[int], None],
     before_commit: Callable[[], None] = lambda: None,
     on_end: Callable[[bool], None] = lambda _: None,
+    *,
+    is_direct: bool = False,
 ) -> UploadedFile:
     """Replace the destination with the rest of `source`, compressing it if the destination's name ends in `.gz`.
 
@@ -131,25 +145,36 @@ def upload_file(
         on_progress: receives the total number of bytes that have been read from `source` so far.
         before_commit: is called just before the commit, and can cancel the upload by raising a `ComityError`.
         on_end: receives, however the upload ends, whether the recipient may have any of the bytes.
+        is_direct: whether to write to an SFTP server under the final name. The commit then starts with the first byte.
 
     Raises:
+        `RenameFailedError`: if an SFTP server has received the file only under a temporary name.
         `CommitUnknownError`: if the destination may have been replaced with the complete new file.
         `FileError`, `ConfigError`: if the upload failed, and the destination is unchanged.
     """
+    is_direct = is_direct and destination.scheme == "sftp"
+    if is_direct:
+        # The server may act on whatever arrives, so check the hash before the first byte is sent.
+        start = source.tell()
+        deque(read_verified_chunks(source, expected_sha256, lambda _: None), maxlen=0)
+        source.seek(start)
     transfer = _Transfer(before_commit)
-    chunks = _read_verified(source, expected_sha256, on_progress)
-    chunks = transfer.measure(_compress(chunks) if destination.is_gzipped else chunks)
+    chunks = read_verified_chunks(source, expected_sha256, on_progress)
+    chunks = transfer.measure(compress_chunks(chunks) if destination.is_gzipped else chunks)
     senders = {"": _send_to_disk, "s3": _send_to_s3, "sftp": _send_to_sftp}
-    send = senders.get(destination.scheme, _send_to_object_store)
+    send = _send_directly if is_direct else senders.get(destination.scheme, _send_to_object_store)
     try:
         with destination.translate_errors("write"):
             send(chunks, destination, transfer)
     except FileError as exc:
         if not transfer.may_have_committed:
             raise
-        raise CommitUnknownError(
-            f"{exc} It is unknown whether the destination has the previous file or the complete new file."
-        ) from None
+        doubt = "It is unknown whether the destination has the previous file or the complete new file."
+        if is_direct:
+            doubt = (
+                "The previous file may be lost, and the server may have an incomplete one under that name."
+            )
+        raise CommitUnknownError(f"{exc} {doubt}") from None
     finally:
         # An SFTP server can read a temporary file while it is being written.
         is_exposed = destination.scheme == "sftp" and transfer.size > 0
@@ -168,6 +193,8 @@ def _require_local_destination(path: Path) -> None:
         raise ConfigError(
             f"{path} is a symbolic link. Specify the file that it points to, or remove the link."
         )
+    if path.is_dir():
+        raise ConfigError(f"{path} is a directory. Add the file's name.")
     require_writable_path(path)
     if get_sidecar_path(path).exists():
         raise ConfigError(
@@ -176,7 +203,7 @@ def _require_local_destination(path: Path) -> None:
         )
 
 
-def _read_verified(
+def read_verified_chunks(
     source: BinaryIO, expected_sha256: str, on_progress: Callable[[int], None]
 ) -> Iterator[bytes]:
     digest = hashlib.sha256()
@@ -192,7 +219,7 @@ def _read_verified(
         )
 
 
-def _compress(chunks: Iterator[bytes]) -> Iterator[bytes]:
+def compress_chunks(chunks: Iterator[bytes]) -> Iterator[bytes]:
     """Yield a single gzip member, whose header has no name or time."""
     compressor = zlib.compressobj(wbits=16 + zlib.MAX_WBITS)
     yield from map(compressor.compress, chunks)
@@ -220,13 +247,7 @@ def _send_to_disk(chunks: Iterator[bytes], destination: FileUrl, transfer: _Tran
 def _send_to_sftp(chunks: Iterator[bytes], destination: FileUrl, transfer: _Transfer) -> None:
     path = destination.driver_path
     with destination.connect() as sftp:
-
-        def remove(temporary: str) -> None:
-            # Connect again, because an interrupt may have cut a request in half.
-            sftp.get_channel().get_transport().close()
-            with connect_sftp({**destination.options, "timeout": CLEANUP_MAX_S}) as second:
-                second.remove(temporary)
-
+        remove = partial(_remove_failed_upload, sftp, destination)
         with _use_temporary_name(path, transfer, remove) as temporary:
             file = sftp.open(temporary, "wx")
             _remove_abandoned_files(sftp, temporary)
@@ -235,7 +256,57 @@ def _send_to_sftp(chunks: Iterator[bytes], destination: FileUrl, transfer: _Tran
                 file.chmod(stat.S_IMODE(sftp.stat(path).st_mode))
             write_and_close(file, chunks)
             transfer.begin_commit()
-            rename_sftp_file(sftp, temporary, path)
+            try:
+                rename_sftp_file(sftp, temporary, path)
+            except OSError as exc:
+                # Without a response, the rename may have succeeded.
+                if isinstance(exc, TimeoutError) or sftp.get_channel().closed:
+                    raise
+                transfer.may_have_committed = False
+                raise _build_rename_error(sftp, destination, temporary, exc) from None
+
+
+def _remove_failed_upload(sftp: Any, destination: FileUrl, path: str) -> None:
+    # Connect again, because an interrupt may have cut a request in half.
+    sftp.get_channel().get_transport().close()
+    with connect_sftp({**destination.options, "timeout": CLEANUP_MAX_S}) as second:
+        second.remove(path)
+
+
+def _build_rename_error(sftp: Any, destination: FileUrl, temporary: str, error: OSError) -> RenameFailedError:
+    text = (
+        f"The server received the complete file as {temporary}, but did not rename it to"
+        f" {posixpath.basename(destination.path)} ({str(error)[:ERROR_CHARS_MAX]}). Tell the recipient, who may already"
+        " have processed that file. To write the final name directly, add `--direct-upload`, or set"
+        " `direct_upload = true` in the recipient's entry."
+    )
+    # SFTP's own rename refuses an existing target with a general failure, which has no error number.
+    if error.errno is None:
+        with contextlib.suppress(OSError):
+            sftp.stat(destination.driver_path)
+            text += (
+                " A server without the posix-rename extension can't replace a file, so a new file name for each export"
+                " may work too."
+            )
+    return RenameFailedError(text)
+
+
+def _send_directly(chunks: Iterator[bytes], destination: FileUrl, transfer: _Transfer) -> None:
+    """Write an SFTP file under its final name, for a server that collects each upload or allows no rename."""
+    with destination.connect() as sftp:
+        transfer.begin_commit()
+        try:
+            file = sftp.open(destination.driver_path, "w")
+        except (PermissionError, FileNotFoundError):
+            transfer.may_have_committed = False
+            raise
+        try:
+            write_and_close(file, chunks)
+        except BaseException:
+            # The previous file is already lost, and a part of the new one could be mistaken for all of it.
+            with contextlib.suppress(Exception):
+                _remove_failed_upload(sftp, destination, destination.driver_path)
+            raise
 
 
 @contextlib.contextmanager
@@ -253,10 +324,14 @@ def _use_temporary_name(path: str, transfer: _Transfer, remove: Callable[[str], 
             # The file still had its temporary name.
             transfer.may_have_committed = False
         except Exception as exc:  # noqa: BLE001  # the drivers' exceptions have no common base class
-            if transfer.size and not isinstance(exc, FileNotFoundError):
+            is_gone = isinstance(exc, FileNotFoundError)
+            # After a commit without a response, a missing file has most likely been renamed.
+            if transfer.size and not (is_gone and transfer.may_have_committed):
                 text = (
                     f"Could not remove the upload's temporary file {temporary}. Delete it at the destination."
                 )
+                if is_gone:
+                    text = f"The upload's temporary file {temporary} is gone, so the recipient may have collected it."
                 # The file has rows that may no longer be sent, so a second run must not end in success.
                 if transfer.is_canceled:
                     raise FileError(f"{error} {text}") from None
@@ -267,7 +342,8 @@ def _use_temporary_name(path: str, transfer: _Transfer, remove: Callable[[str], 
 def _remove_abandoned_files(files: Any, temporary: str) -> None:
     """Try to remove the files that killed runs left next to `temporary`. `files` is `os` or an SFTP client."""
     folder = posixpath.dirname(temporary)
-    with contextlib.suppress(OSError):
+    # paramiko can't list a directory that has a name in another encoding than UTF-8.
+    with contextlib.suppress(OSError, UnicodeError):
         # Use the server's clock, which may differ from ours.
         now = files.stat(temporary).st_mtime
         for match in filter(None, map(_TEMPORARY_NAME.fullmatch, files.listdir(folder))):
@@ -328,8 +404,8 @@ def _send_to_s3(chunks: Iterator[bytes], destination: FileUrl, transfer: _Transf
             uploaded: list[dict[str, Any]] = []
             for number, part in enumerate(chain([first], parts), 1):
                 response = call("upload_part", UploadId=upload, PartNumber=number, Body=part)
-                checksums = {name: response[name] for name in response.keys() & {"ETag", "ChecksumSHA256"}}
-                uploaded.append({"PartNumber": number, **checksums})
+                checksums = {name: value for name, value in response.items() if name.startswith("Checksum")}
+                uploaded.append({"PartNumber": number, "ETag": response["ETag"], **checksums})
             commit("complete_multipart_upload", UploadId=upload, MultipartUpload={"Parts": uploaded})
         except BaseException:
             with contextlib.suppress(Exception):

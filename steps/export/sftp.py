@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import re
 import shlex
 import threading
 from collections.abc import Generator, Iterable, Mapping
@@ -19,6 +20,9 @@ from comity.protocol.errors import ConfigError
 
 TIMEOUT_S: Final = 60.0
 """How long a server may take to respond, or to accept one chunk. `FSSPEC_SFTP_TIMEOUT` overrides it."""
+_DEFAULT_PORT: Final = 22
+_RSA_ALGORITHM: Final = re.compile(r"^rsa-sha2-\d+$")
+"""Matches the signature algorithms that use a key of the type `ssh-rsa`."""
 _KNOWN_HOSTS: Final = "~/.ssh/known_hosts"
 _SYSTEM_KNOWN_HOSTS: Final = "/etc/ssh/ssh_known_hosts"
 _TIMEOUT_OPTIONS: Final = ("timeout", "banner_timeout", "auth_timeout", "channel_timeout")
@@ -41,8 +45,27 @@ def connect_sftp(options: Mapping[str, Any]) -> Generator[Any]:
     port = int(options["port"])
     timeout = float(options.get("timeout", TIMEOUT_S))
     known_hosts = Path(options.get("known_hosts", _KNOWN_HOSTS)).expanduser()
+    entry_name = host if port == _DEFAULT_PORT else f"[{host}]:{port}"
+    known_keys = _load_host_keys(entry_name, [Path(_SYSTEM_KNOWN_HOSTS), known_hosts])
 
-    def reject_host_key(_client: object, name: str, key: Any) -> None:
+    def create_transport(*arguments: Any, **keywords: Any) -> Any:
+        transport = paramiko.Transport(*arguments, **keywords)
+        # A server has keys of several types, so ask for one that can be verified.
+        known_types = {key.get_name() for key in known_keys}
+        security = transport.get_security_options()
+        security.key_types = sorted(
+            security.key_types, key=lambda name: _RSA_ALGORITHM.sub("ssh-rsa", name) not in known_types
+        )
+        return transport
+
+    def check_host_key(_client: object, name: str, key: Any) -> None:
+        if any(key == known for known in known_keys):
+            return
+        if known_keys:
+            raise ConfigError(
+                f"The host key of {host} has changed, so another server may be impersonating it. If its operator"
+                f" confirms the fingerprint {key.fingerprint}, remove the old key from {known_hosts}."
+            )
         line = shlex.quote(f"{name} {key.get_name()} {key.get_base64()}")
         raise ConfigError(
             f"The host key of {name} is not in {known_hosts}, or is revoked. Ask the server's operator whether its"
@@ -53,15 +76,10 @@ def connect_sftp(options: Mapping[str, Any]) -> Generator[Any]:
 
     arguments = {name: value for name, value in options.items() if name not in _IGNORED_OPTIONS}
     with paramiko.SSHClient() as client:
-        _load_host_keys(client, [Path(_SYSTEM_KNOWN_HOSTS), known_hosts])
-        client.set_missing_host_key_policy(SimpleNamespace(missing_host_key=reject_host_key))
-        try:
-            client.connect(**arguments | dict.fromkeys(_TIMEOUT_OPTIONS, timeout) | {"port": port})
-        except paramiko.BadHostKeyException as exc:
-            raise ConfigError(
-                f"The host key of {host} has changed, so another server may be impersonating it. If its operator"
-                f" confirms the fingerprint {exc.key.fingerprint}, remove the old key from {known_hosts}."
-            ) from None
+        # paramiko would keep only one key of each type, so it gets none, and asks the policy about every key.
+        client.set_missing_host_key_policy(SimpleNamespace(missing_host_key=check_host_key))
+        arguments |= {"port": port, "transport_factory": create_transport}
+        client.connect(**arguments | dict.fromkeys(_TIMEOUT_OPTIONS, timeout))
         with _disconnect_after(client, timeout):
             sftp = client.open_sftp()
         sftp.get_channel().settimeout(timeout)
@@ -103,17 +121,13 @@ def rename_sftp_file(sftp: Any, source: str, target: str) -> None:
     except TimeoutError:
         raise
     except OSError:
-        try:
-            sftp.rename(source, target)
-        except OSError as exc:
-            raise OSError(
-                f"Renaming the upload failed ({exc}). If the server lacks the posix-rename extension, it can't"
-                " replace a file atomically, so use a new file name for each export"
-            ) from None
+        sftp.rename(source, target)
 
 
-def _load_host_keys(client: Any, files: list[Path]) -> None:
-    """Load the keys in `known_hosts` files. paramiko's own loader fails on `@revoked` and `@cert-authority` lines."""
+def _load_host_keys(host: str, files: list[Path]) -> list[Any]:
+    """Return a host's keys in `known_hosts` files. paramiko's loader fails on `@revoked` and `@cert-authority`."""
+    hostkeys: Any = import_module("paramiko.hostkeys")
+    keys: list[Any] = []
     lines: list[str] = []
     for file in files:
         with contextlib.suppress(FileNotFoundError):
@@ -122,10 +136,13 @@ def _load_host_keys(client: Any, files: list[Path]) -> None:
     for line in lines:
         # Like OpenSSH, skip invalid lines.
         with contextlib.suppress(Exception):
-            entry = import_module("paramiko.hostkeys").HostKeyEntry.from_line(" ".join(line.split()))
+            entry = hostkeys.HostKeyEntry.from_line(" ".join(line.split()))
             if not line.startswith(("#", "@")) and entry.key.get_base64() not in revoked:
                 for name in entry.hostnames:
-                    client.get_host_keys().add(name, entry.key.get_name(), entry.key)
+                    is_hashed = name.startswith("|1|")
+                    if name == (hostkeys.HostKeys.hash_host(host, name) if is_hashed else host):
+                        keys.append(entry.key)
+    return keys
 
 
 @contextlib.contextmanager

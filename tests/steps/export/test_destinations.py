@@ -6,6 +6,7 @@ import io
 import os
 import random
 import signal
+import socket
 import stat
 import subprocess
 import sys
@@ -26,14 +27,16 @@ from comity.steps.export.destinations import (
     CHUNK_BYTES,
     PART_BYTES,
     CommitUnknownError,
+    RenameFailedError,
     UploadedFile,
     require_reachable,
     upload_file,
 )
 from comity.steps.export.file_urls import FileUrl
+from comity.steps.export.sftp import connect_sftp
 from comity.steps.lifecycle.errors import StepRefused
 from comity.steps.storage.interfaces import FileError, FileMissingError
-from export_destinations import PREVIOUS, open_destination, set_variables
+from export_destinations import PREVIOUS, isolate_credentials, open_destination, set_variables
 from sftp_server import create_ssh_key
 
 pytestmark = pytest.mark.slow_file
@@ -57,9 +60,13 @@ upload_file(io.BytesIO(data), hashlib.sha256(data).hexdigest(), FileUrl.parse(sy
 """
 
 
-def upload(url, data=SMALL, on_progress=lambda _: None, digest=None):
+def upload(url, data=SMALL, on_progress=lambda _: None, digest=None, **options):
     return upload_file(
-        io.BytesIO(data), digest or hashlib.sha256(data).hexdigest(), FileUrl.parse(url), on_progress
+        io.BytesIO(data),
+        digest or hashlib.sha256(data).hexdigest(),
+        FileUrl.parse(url),
+        on_progress,
+        **options,
     )
 
 
@@ -315,6 +322,27 @@ def test_s3_upload_needs_no_permission_to_list_and_applies_configured_options(tm
             assert files.call_s3("head_object", Bucket="outbound", Key="vendor.csv")["ServerSideEncryption"]
 
 
+def test_s3_check_lists_the_directory_and_every_checksum_is_passed_on(tmp_path, monkeypatch):
+    call_s3 = destinations._call_s3
+    calls = {}
+
+    def record_call(filesystem, url, method, **arguments):
+        calls[method] = arguments
+        response = call_s3(filesystem, url, method, **arguments)
+        # The test server doesn't return this checksum, which S3 does if it is configured.
+        return {**response, "ChecksumCRC32C": "AAAAAA=="} if method == "upload_part" else response
+
+    monkeypatch.setattr(destinations, "_call_s3", record_call)
+    with open_destination("s3", tmp_path) as destination:
+        for name, prefix in (("vendor.csv", ""), ("daily/vendor.csv", "daily/")):
+            require_reachable(FileUrl.parse(f"{destination.base}/{name}"))
+            assert calls["list_objects_v2"]["Prefix"] == prefix
+        upload(destination.url, bytes(LARGE_BYTES))
+
+    parts = calls["complete_multipart_upload"]["MultipartUpload"]["Parts"]
+    assert [part["ChecksumCRC32C"] for part in parts] == ["AAAAAA=="] * 2
+
+
 def test_rejected_s3_part_aborts_the_upload(tmp_path):
     def reject_second_part(query):
         return 403 if query.get("partNumber") == "2" else None
@@ -357,6 +385,108 @@ def test_sftp_server_without_posix_rename_accepts_only_new_names(tmp_path):
         upload(f"{destination.base}/new.csv")
 
         assert destination.read_all() == UNCHANGED | {"new.csv": SMALL}
+
+
+def test_failed_rename_names_the_temporary_file_and_a_direct_upload_succeeds(tmp_path):
+    with open_destination("sftp", tmp_path, denied_requests="rename,posix-rename,remove") as destination:
+        with pytest.raises(RenameFailedError) as raised:
+            upload(destination.url)
+        (left,) = destination.read_all().keys() - UNCHANGED.keys()
+        assert left in str(raised.value)
+        assert "posix-rename" not in str(raised.value)
+
+        (destination.server.folder / "vendor.csv").chmod(0o666)
+        upload(destination.url, is_direct=True)
+        assert destination.read_all() == {"vendor.csv": SMALL, left: SMALL}
+
+
+@pytest.mark.parametrize("kind", ["sftp"])
+def test_user_is_told_about_a_temporary_file_that_the_server_has_collected(destination, tmp_path, caplog):
+    def collect(_=None):
+        (path,) = destination.server.folder.glob(".comity-*")
+        collected.append(path.name)
+        path.rename(tmp_path / path.name)
+
+    def collect_and_refuse():
+        collect()
+        raise StepRefused("The policy has changed.", [])
+
+    collected = []
+    with pytest.raises(RenameFailedError) as raised:
+        upload(destination.url, before_commit=collect)
+    assert collected[0] in str(raised.value)
+    with pytest.raises(FileError) as raised:
+        upload(destination.url, before_commit=collect_and_refuse)
+    assert collected[1] in str(raised.value)
+    with pytest.raises(FileError):
+        upload(destination.url, on_progress=collect, digest="0" * 64)
+    assert collected[2] in caplog.text
+
+
+@pytest.mark.parametrize("kind", ["sftp"])
+def test_direct_upload_is_checked_before_its_first_byte_and_removed_if_it_fails(destination):
+    def refuse(_=None):
+        raise StepRefused("Stop.", [])
+
+    (destination.server.folder / "vendor.csv").chmod(0o666)
+    for options in ({"digest": "0" * 64}, {"before_commit": refuse}):
+        with pytest.raises((FileError, StepRefused)):
+            upload(destination.url, is_direct=True, **options)
+        assert destination.read_all() == UNCHANGED
+
+    with pytest.raises(StepRefused):
+        upload(destination.url, bytes(2 * CHUNK_BYTES), on_progress=refuse, is_direct=True)
+    assert destination.read_all() == {}
+
+
+@pytest.mark.parametrize("kind", ["sftp"])
+def test_another_file_with_a_latin_1_name_is_ignored(destination):
+    (destination.server.folder / os.fsdecode(b"M\xe4rz.csv")).touch()
+    upload(destination.url)
+    assert destination.read_all()["vendor.csv"] == SMALL
+
+
+@pytest.mark.parametrize("kind", ["local", "sftp"])
+def test_existing_directory_is_not_a_destination(destination):
+    with pytest.raises(ConfigError):
+        require_reachable(FileUrl.parse(destination.base))
+
+
+@pytest.mark.parametrize("kind", ["sftp"])
+def test_any_listed_host_key_is_accepted(destination, tmp_path):
+    known_hosts = tmp_path / "home/.ssh/known_hosts"
+    name, _, key = known_hosts.read_text().strip().partition(" ")
+    next_key = create_ssh_key(tmp_path / "next")
+    for host in (name, paramiko.HostKeys.hash_host(name)):
+        for first, second in ((key, next_key), (next_key, key)):
+            known_hosts.write_text(f"{host} {first}\n{host} {second}\n")
+            upload(destination.url)
+
+    known_hosts.write_text(f"another.example {key}\n127.0.0.1 {key}\n{name} {next_key}\n")
+    with pytest.raises(ConfigError):
+        upload(destination.url)
+
+
+def test_server_with_several_key_types_is_asked_for_the_known_one(tmp_path, monkeypatch):
+    isolate_credentials(monkeypatch, tmp_path)
+    keys = [paramiko.ECDSAKey.generate(), paramiko.RSAKey.generate(2048)]
+
+    def serve(listener):
+        transport = paramiko.Transport(listener.accept()[0])
+        for key in keys:
+            transport.add_server_key(key)
+        transport.start_server(server=paramiko.ServerInterface())
+
+    for key in keys:
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            port = listener.getsockname()[1]
+            line = f"[127.0.0.1]:{port} {key.get_name()} {key.get_base64()}"
+            (tmp_path / ".ssh/known_hosts").write_text(line)
+            threading.Thread(target=serve, args=[listener], daemon=True).start()
+            # The server accepts no login, which is attempted only after its key has been verified.
+            options = {"hostname": "127.0.0.1", "port": port, "username": "shop", "password": "made-up"}
+            with pytest.raises(paramiko.AuthenticationException), connect_sftp(options):
+                pass
 
 
 @pytest.mark.parametrize("denied_requests", ["write", "close"])
