@@ -127,6 +127,10 @@ UNREAD_BYTES_MAX: Final = 2 * WINDOW_BYTES
 """
 SILENCE_TIMEOUT_S: Final = 20
 """A connection is considered broken if the remote kernel does not respond for this long."""
+CREDIT_INTERVAL_S: Final = 1.0
+"""How often a reader widens the window while data arrives. A yamux writer gives up after five seconds without that."""
+CREDIT_BYTES_MIN: Final = 16_384
+"""The smallest amount that gets a window update, so that occasional small messages don't get one each."""
 RESET_TIMEOUT_S: Final = 1.0
 """The timeout for resetting a stream, which a peer that does not read could otherwise delay."""
 CLOSE_TIMEOUT_S: Final = 5.0
@@ -510,7 +514,7 @@ class MuxedByteStream:
 
     It replaces libp2p's read logic to send fewer window updates, each of which is a frame that needs its own encryption
     and system call. libp2p sends an update after nearly every read, whereas this class waits until half of the window
-    is used.
+    is used. On a slow link, it sends an update every `CREDIT_INTERVAL_S` seconds instead.
     """
 
     def __init__(self, stream: INetStream, read_bytes: int = READ_BYTES) -> None:
@@ -520,6 +524,7 @@ class MuxedByteStream:
         self._stream = stream
         self._muxed = muxed
         self._uncredited_bytes = 0
+        self._credited_at = trio.current_time()
         self._read_bytes = read_bytes
 
     async def widen_receive_window(self) -> None:
@@ -567,7 +572,12 @@ class MuxedByteStream:
 
     async def _replenish_receive_window(self, count: int) -> None:
         self._uncredited_bytes += count
-        if self._uncredited_bytes >= WINDOW_BYTES // 2:
+        now = trio.current_time()
+        is_overdue = (
+            self._uncredited_bytes >= CREDIT_BYTES_MIN and now - self._credited_at >= CREDIT_INTERVAL_S
+        )
+        if is_overdue or self._uncredited_bytes >= WINDOW_BYTES // 2:
+            self._credited_at = now
             credit = self._uncredited_bytes
             self._uncredited_bytes = 0
             await self._send_window_credit(credit)

@@ -220,7 +220,8 @@ class Database:
     def checkpoint_wal(self) -> None:
         """Checkpoint the write-ahead log now, so that a later write isn't delayed by doing so.
 
-        Call this method every few seconds from a worker thread.
+        Call this method every few seconds, and never while another thread may commit. Before version 3.51.3, SQLite can
+        corrupt a database if a checkpoint runs during a commit.
         """
         if self._closed:
             raise StoreError(f"The store {self.path} is closed.")

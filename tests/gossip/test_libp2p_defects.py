@@ -452,6 +452,7 @@ def create_recorded_stream() -> tuple[RecordingConnection, YamuxStream]:
     return connection, stream
 
 
+@pytest.mark.usefixtures("mock_clock")
 async def test_libp2p_sends_window_update_on_nearly_every_read(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("PY_YAMUX_RELEASE_ON_READ", raising=False)
     connection, stream = create_recorded_stream()
@@ -477,6 +478,19 @@ async def test_libp2p_sends_window_update_on_nearly_every_read(monkeypatch: pyte
     assert connection.count(TYPE_WINDOW_UPDATE) == 3
     assert stream.recv_window + 1_100 * 1_000 - 2 * 525_000 <= (1 << 20)
     assert stream.recv_window > (1 << 19)
+
+
+@pytest.mark.usefixtures("autojump_clock")
+async def test_slow_reader_updates_the_window_before_the_writer_gives_up() -> None:
+    connection, stream = create_recorded_stream()
+    byte_stream = MuxedByteStream(NetStream(stream, None, None))
+    for updates in range(1, 4):
+        # Four seconds at 40 kB/s, of the five that yamux waits
+        await trio.sleep(4)
+        stream.conn.stream_buffers[1] += bytes(160_000)
+        while stream.conn.stream_buffers[1]:
+            await byte_stream.read()
+        assert connection.count(TYPE_WINDOW_UPDATE) == updates
 
 
 async def test_libp2p_interleaves_concurrent_writes_to_one_stream() -> None:
