@@ -269,7 +269,7 @@ def test_truncated_opt_out_list_stops_the_export_by_default(shop):
 def test_type_that_csv_cannot_represent_requires_parquet(shop, values):
     shop.start('outgoing\nkeep = ["id"]')
     pq.write_table(pa.table({"id": values}), "source.parquet")
-    assert shop.list_refusal_codes(source="source.parquet") == ["export_not_sendable"]
+    assert shop.list_refusal_codes(source="source.parquet") == ["column_not_writable"]
 
     shop.export(source="source.parquet", to="a.parquet")
     assert pq.read_table("a.parquet").to_pydict() == {"id": values}
