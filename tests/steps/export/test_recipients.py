@@ -269,9 +269,9 @@ def test_retry_that_reports_nothing_leaves_its_feed_failed(shop, monkeypatch, ha
     checks = []
     upload = delivery.upload_file
 
-    def note_health_and_upload(*arguments):
+    def note_health_and_upload(*arguments, **options):
         checks.extend(problem["check"] for problem in shop.node.reader().get_status()["problems"])
-        return upload(*arguments)
+        return upload(*arguments, **options)
 
     monkeypatch.setattr(delivery, "upload_file", note_health_and_upload)
     assert not send(shop, "rx", "out/rxco/a.csv")
