@@ -369,6 +369,14 @@ def test_opt_out_between_two_uploads_repeats_the_whole_delivery_under_a_new_numb
     ]
 
 
+def test_publishing_stops_at_each_changed_setting_of_the_delivery(shop):
+    start(shop, NUMBERED)
+    for setting in ('zip = "all.zip"', MANIFEST, "first_sequence = 5"):
+        result = publish(shop, build_vendor(NUMBERED, setting), status=None)
+        assert f"`{setting.split()[0]}`" in str(result)
+        assert not read_recipients(shop).recipients[0].entry.zip
+
+
 def test_single_file_cannot_bypass_the_manifest(shop):
     start(shop, PAIR, MANIFEST)
 
