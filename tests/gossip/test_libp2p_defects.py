@@ -46,6 +46,7 @@ from libp2p.stream_muxer.yamux.yamux import PROTOCOL_ID as YAMUX
 from libp2p.stream_muxer.yamux.yamux import TYPE_DATA, TYPE_WINDOW_UPDATE, Yamux, YamuxStream
 from libp2p.transport.tcp.tcp import TCP
 from multiaddr import Multiaddr
+from trio.testing import MockClock
 
 from comity.gossip.libp2p_host import (
     BufferedSocket,
@@ -480,13 +481,12 @@ async def test_libp2p_sends_window_update_on_nearly_every_read(monkeypatch: pyte
     assert stream.recv_window > (1 << 19)
 
 
-@pytest.mark.usefixtures("autojump_clock")
-async def test_slow_reader_updates_the_window_before_the_writer_gives_up() -> None:
+async def test_slow_reader_updates_the_window_before_the_writer_gives_up(mock_clock: MockClock) -> None:
     connection, stream = create_recorded_stream()
     byte_stream = MuxedByteStream(NetStream(stream, None, None))
     for updates in range(1, 4):
         # Four seconds at 40 kB/s, of the five that yamux waits
-        await trio.sleep(4)
+        mock_clock.jump(4)
         stream.conn.stream_buffers[1] += bytes(160_000)
         while stream.conn.stream_buffers[1]:
             await byte_stream.read()

@@ -14,6 +14,7 @@ import pytest
 
 from comity.steps.engines.adapters import postgresql
 from comity.steps.export import needed_columns
+from comity.steps.export.table_source import TableSource
 from export_shop import read_sent_rows
 from postgresql_server import run_postgresql
 
@@ -78,6 +79,19 @@ def test_login_needs_only_the_allowlisted_and_filtered_columns(shop, postgres):
 
     assert read_sent_rows() == {"id": ["1", "2"], "region": ["north"] * 2}
     assert "secret" in output.partition("copies")[2].splitlines()[0]
+
+
+def test_first_run_and_row_count_work_with_column_grants(shop, postgres):
+    shop.start("outgoing")
+    postgres.run(
+        "create table customers as select 1 as id, 'x' as secret; create role narrow login;"
+        " grant usage on schema public to narrow; grant select (id) on customers to narrow"
+    )
+    url = postgres.url.replace("comity@", "narrow@")
+    assert shop.list_refusal_codes(*TABLE, source=url) == ["export_unlisted"]
+    source = TableSource(url, "customers")
+    with source.open_snapshot():
+        assert source.count_rows() == 1
 
 
 @pytest.mark.usefixtures("small_sample")
