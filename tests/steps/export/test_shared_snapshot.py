@@ -6,14 +6,16 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import duckdb
+import pandas as pd
 import psycopg2
 import pytest
 
+from comity.steps.export.command import Export
 from comity.steps.export.shared_snapshot import SharedSnapshot
 from comity.steps.export.table_source import TableSource
-from comity.steps.storage.duckdb.connection import open_duckdb
 from comity.steps.storage.interfaces import FileError
 from comity.steps.tables.formats import UnwritableError
+from export_shop import read_sent_rows
 from postgresql_server import run_postgresql
 from waiting import PollTimer
 
@@ -114,9 +116,21 @@ def test_duckdb_has_no_writer_between_two_tables(tmp_path):
 
     with closing(SharedSnapshot(str(path), ["people", "orders"])) as snapshot:
         assert read(path, "people", snapshot) == [1]
-        # Comity's own store opens the file in this way.
-        with open_duckdb(path, writes=False, busy_max_s=0):
-            pass
         assert subprocess.run(write, capture_output=True, check=False).returncode
         assert read(path, "orders", snapshot) == [1]
     subprocess.run(write, check=True)
+
+
+def test_table_of_a_duckdb_store_is_read_within_the_snapshot(shop, monkeypatch):
+    shop.start()
+    rows = pd.DataFrame({"id": ["a"], "contact": ["Ann Archer"], "region": ["north"]})
+    shop.record("customers", rows, store="store.duckdb")
+    write = [sys.executable, "-c", "import duckdb; duckdb.connect('store.duckdb')"]
+
+    with closing(SharedSnapshot("store.duckdb", ["customers"])) as snapshot:
+        source = TableSource("store.duckdb", "customers", snapshot=snapshot)
+        monkeypatch.setattr(Export, "_create_source", lambda _: source)
+        shop.export("--table", "customers", source="store.duckdb")
+        assert subprocess.run(write, capture_output=True, check=False).returncode
+    subprocess.run(write, check=True)
+    assert read_sent_rows() == {"id": ["a"], "region": ["north"]}
