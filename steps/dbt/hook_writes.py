@@ -72,7 +72,7 @@ class _WriteCheck:
 
     def on_statement(self, original: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
         # dbt names a connection after the node that it runs.
-        running = self._manifest.nodes.get(self._adapter.connections.get_thread_connection().name)
+        running: Any = self._manifest.nodes.get(self._adapter.connections.get_thread_connection().name)
         is_python = "sql" not in arguments and getattr(running, "language", "") == "python"
         statements = list_python_statements(running.raw_code) if is_python else [str(arguments.get("sql"))]
         writes = [write for sql in statements for write in self._iter_writes(sql, running)]
