@@ -70,7 +70,6 @@ NEVER_SUCCESSFUL = {
         "list-refreshes",
         "send-checks",
         "export-predictions",
-        "row-checks",
         "values",
         "challenges",
         "evidence",
