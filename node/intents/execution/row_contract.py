@@ -51,7 +51,7 @@ def require_row_contract(core: CoalitionCore, request: RowCheckRequest) -> None:
         raise _build_minimum_error(rows, request.min_rows, f"pass `--min-rows {rows}`")
 
     # An empty file has its own option, which also lifts the limit on shrinkage.
-    if not rows:
+    if rows <= 0:
         if request.refuses_emptying:
             _require_not_emptying(core, request, key)
         return

@@ -200,6 +200,10 @@ async def test_all_responses_conform_to_openapi_document(temp_dir: Path) -> None
                 operation = cast("Any", result).ok()
                 for client in clients:
                     _request_existing_resources(client, operation, known)
+                    if operation.label == "POST /v1/row-checks":
+                        # A generated request has a valid asset name only by chance.
+                        body = {"asset": "plain/a", "destination": "/a.csv", "rows": 1}
+                        client.send_case(operation.Case(body=body, media_type="application/json"))
                 fuzz_operation(clients, operation, GenerationMode.POSITIVE, VALID_EXAMPLES)
                 allowed = [client for client in clients if 403 not in client.status_codes[operation.label]]
                 # Where nothing is taken, or any text, nothing is unsound.
