@@ -136,6 +136,7 @@ FILES: Final = (
     FileRetentionRule(
         r"subjects/[0-9a-f]{64}\.index", "large", "returns", "a person who has withdrawn may still ask"
     ),
+    FileRetentionRule(r"people\.sqlite3", "database", "returns", "a person who has withdrawn may still ask"),
     FileRetentionRule(r"given-away/[0-9a-f]{32}\.json", "copied", "returns", "the copies outlast the node"),
     FileRetentionRule(
         r"(assets-of-partners|partner-assets|partner-copies)\.json", "left out", "anew", "they are caches"
@@ -198,7 +199,9 @@ FILES: Final = (
     # Runtime files, and temporary files left behind by a killed process
     FileRetentionRule(r"node\.sock|process\.lock|\.signed-successors\.json\.lock", "left out", "anew"),
     FileRetentionRule(
-        rf"({_STORE}|{_NODE_DATABASE}|agents\.sqlite3)(\.lock|-wal|-shm|-journal)", "left out", "anew"
+        rf"({_STORE}|{_NODE_DATABASE}|(agents|people)\.sqlite3)(\.lock|-wal|-shm|-journal)",
+        "left out",
+        "anew",
     ),
     FileRetentionRule(r"((keys|tokens)/)?\.gitignore", "left out", "anew"),
     FileRetentionRule(r"(.+/)?\..+\.[0-9a-f]{16}|subjects/.+\.part|\..+\.partial", "left out", "lost"),
@@ -233,6 +236,11 @@ TABLES: Final = {
     "attempts": TableRetentionRule(),
     "recipients": TableRetentionRule(),
     "recipient_changes": TableRetentionRule(),
+    # The person index, which expires its own entries
+    "person_columns": TableRetentionRule(),
+    "person_sets": TableRetentionRule(),
+    "person_hashes": TableRetentionRule(),
+    "person_uploads": TableRetentionRule(),
     # The append-only logs. Key renewal starts a new log after the old log.
     "leaves": TableRetentionRule(),
     "subtrees": TableRetentionRule(),
@@ -262,7 +270,7 @@ TABLES: Final = {
     "ballots_recalled": TableRetentionRule("renewed"),
     "carried_over": TableRetentionRule("renewed"),
 }
-"""The tables in each store and in the node-wide database, plus `requests` in `agents.sqlite3`.
+"""The tables in each store and in the node-wide database, plus those in `agents.sqlite3` and `people.sqlite3`.
 
 SQL conditions refer to their own table as `pruned`.
 """

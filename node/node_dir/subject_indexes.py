@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Final, Literal, NamedTuple
 
 from comity.libraries.data_subjects.index_entries import count_subjects, iter_missing_subjects, split_entries
+from comity.libraries.data_subjects.person_hashes import PERSON_HASH_BYTES, decode_hashes
 from comity.libraries.data_subjects.subject_index import (
     ENTRIES_PER_ID_MAX,
     HASH_BYTES,
@@ -165,6 +166,19 @@ def read_index_header(home: NodeDirectory, digest: bytes) -> IndexHeader | None:
     """Return the header of an index of person IDs, or `None` if the index cannot be read."""
     with contextlib.suppress(OSError), home.get_subject_index_path(digest).open("rb") as file:
         return parse_index_header(file.read(HEADER_BYTES_MAX))
+    return None
+
+
+def read_person_hashes(home: NodeDirectory, digest: bytes) -> tuple[str, set[int]] | None:
+    """Return a filter list's key check, and its entries in all spellings as the person index hashes them.
+
+    The result is `None` if the index cannot be read, was modified, or is too old to have normalized spellings.
+    """
+    with contextlib.suppress(OSError, ValueError), _map_file(home.get_subject_index_path(digest)) as index:
+        header = parse_index_header(index[:HEADER_BYTES_MAX])
+        if header is not None and header.spellings and hashlib.sha256(index).digest() == digest:
+            words = decode_hashes(index[index.find(b"\n") + 1 :])
+            return header.check, set(words[:: HASH_BYTES // PERSON_HASH_BYTES])
     return None
 
 
