@@ -290,9 +290,10 @@ class _EntryCompiler:
             self._compile_drop_setting(setting)
         for setting in replacing:
             self._exempt_columns_from_drop(setting)
-            self._require_classes_unused(
-                setting, self._dropped.intersection(setting.classes), include_settings=False
-            )
+            dropped = self._dropped.intersection(setting.classes)
+            self._require_no_filter_by_class(setting, dropped, include_settings=False)
+            if not has_allowlist(self._entry):
+                self._require_no_conditional_rule(setting, dropped)
         # Rename the class so that no rule drops it. An export with an allowlist overrides the drop rule instead.
         renamed = (
             name for setting in replacing for name in setting.classes if not has_allowlist(self._entry)
@@ -368,7 +369,7 @@ class _EntryCompiler:
         """Make sure that the columns that a setting such as `mask` transforms are not also dropped.
 
         If the policy's rules would drop such a column because of its class, the column is reclassified as `plain` (not
-        protected).
+        protected). An allowlist overrides those rules, so its columns keep a class that another rule relies on.
         """
         for name in map(escape_column_name, setting.columns if self._dropped else ()):
             listed = (
@@ -378,7 +379,10 @@ class _EntryCompiler:
             )
             classes = get_column_classes(self._entry, next(listed, name))
             if classes <= self._dropped:
-                self._require_classes_unused(setting, classes, include_settings=True)
+                self._require_no_filter_by_class(setting, classes, include_settings=True)
+                if has_allowlist(self._entry) and self._find_relying_rule(setting, classes):
+                    continue
+                self._require_no_conditional_rule(setting, classes)
                 self._assign_column_class(name, PLAIN)
             elif classes & self._dropped and not has_allowlist(self._entry):
                 text = (
@@ -387,16 +391,10 @@ class _EntryCompiler:
                 )
                 raise self._document.build_error(setting.key, text)
 
-    def _require_classes_unused(
+    def _require_no_filter_by_class(
         self, setting: EntrySetting, classes: set[str], *, include_settings: bool
     ) -> None:
-        """Raise an error if a policy setting would reclassify a column whose current class a rule still relies on.
-
-        A rule relies on a column class in either of these cases:
-
-        - The rule is a row filter that uses the class to find the columns to filter on.
-        - The rule withholds columns of that class in some situations but not in others.
-        """
+        """Raise an error if a row filter uses one of `classes` to find its columns."""
         filters = re.findall(
             rf"(?:{'|'.join(ROW_FILTERS)}) *\([^)]*\bclass *= *(\w+)", self._result.source_rules
         )
@@ -414,20 +412,30 @@ class _EntryCompiler:
             raise self._document.build_error(
                 setting.key, f"{text}. List the columns by name in the filter instead."
             )
+
+    def _require_no_conditional_rule(self, setting: EntrySetting, classes: set[str]) -> None:
+        """Raise an error if a rule would no longer withhold a column once the setting has removed its classes."""
+        if found := self._find_relying_rule(setting, classes):
+            name, rule = found
+            text = (
+                f"this setting removes class {name} from a column, so rule {rule} would no longer apply"
+                " to that column"
+            )
+            fix = (
+                "If this is intended, list the column by name both here and in column_classes = { plain"
+                ' = ["COLUMN"] }'
+            )
+            raise self._document.build_error(setting.key, f"{text}. {fix}")
+
+    def _find_relying_rule(self, setting: EntrySetting, classes: set[str]) -> tuple[str, str] | None:
+        """Return one of `classes` and a rule that withholds it in some situations but not in others, if any does."""
         # A masked column has no original values left to protect.
         if setting.verb == "mask":
-            return
+            return None
         for name in sorted(classes):
             if rule := min(self._find_conditional_rules(name), default=""):
-                text = (
-                    f"this setting removes class {name} from a column, so rule {rule} would no longer apply"
-                    " to that column"
-                )
-                fix = (
-                    "If this is intended, list the column by name both here and in column_classes = { plain"
-                    ' = ["COLUMN"] }'
-                )
-                raise self._document.build_error(setting.key, f"{text}. {fix}")
+                return name, rule
+        return None
 
     def _find_conditional_rules(self, column_class: str) -> set[str]:
         """Return the IDs of the Cedar rules that withhold a column class in some cases but not always.

@@ -7,6 +7,7 @@ import pytest
 
 import comity
 from comity.libraries.export_detection import ProjectAsset
+from comity.node.coalition.governance_files import read_policy
 from comity.node.coalition.initial_policy import generate_policy_files, write_missing_policy_files
 from comity.node.coalition.policy_templates import AGENT_RULE
 from command_line import run_comity
@@ -57,6 +58,32 @@ def test_classes_pass_through_new_assets_that_match_no_entry(harness, has_partne
     assert not Path("data/exports/vendor.parquet").exists()
     # An external asset still needs no record.
     assert node.step("people", "register", purpose="operations").permit
+
+
+@pytest.mark.parametrize(
+    "setting",
+    [
+        'pseudonymize = ["last_name"]',
+        'pseudonymize = ["class:personal"]',
+        "generalize = { last_name = { first = 2 } }",
+    ],
+)
+def test_export_can_replace_a_personal_column_that_agents_may_not_read(harness, setting):
+    policy = Path("comity/policy.toml")
+    policy.write_text(
+        policy.read_text().replace('exports/**"\n', f'exports/**"\nkeep = ["id", "last_name"]\n{setting}\n')
+    )
+    publish(harness.node)
+    run_step(harness.node, "people")
+    run_step(harness.node, "exports/vendor", "people")
+
+    exported = pd.read_parquet("data/exports/vendor.parquet")
+    assert exported["id"].tolist() == PEOPLE["id"].tolist()
+    assert exported["last_name"].notna().all()
+    assert not exported["last_name"].isin(PEOPLE["last_name"]).any()
+    # The agents' rule applies to the class, so the column must keep it.
+    (entry,) = (each for each in read_policy(policy).policy.assets if each.pattern == "*/exports/**")
+    assert "plain" not in {each.column_class for each in entry.column_classes}
 
 
 def test_agent_credential_requires_the_rule_that_init_generates(harness):
