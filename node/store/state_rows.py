@@ -371,6 +371,23 @@ class AttemptRow(NodeRow, frozen=True):
     attempt: bytes
 
 
+class ErasureNoticeRow(NodeRow, frozen=True):
+    """One of a recipient's erasure notices, as JSON. See `node/derived_state/erasure_notices.py`."""
+
+    table = "erasure_notices"
+    recipient: str
+    number: int
+    notice: bytes
+
+
+class ErasureBacklogRow(NodeRow, frozen=True):
+    """The erasures that a recipient hasn't been told about, as JSON. See `node/derived_state/erasure_notices.py`."""
+
+    table = "erasure_backlogs"
+    recipient: str
+    backlog: bytes
+
+
 class RecipientChangeRow(TableRow, frozen=True):
     """An encoded `RecipientChange`, with the log position, time, and ID of the observation that has its digest."""
 

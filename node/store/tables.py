@@ -243,7 +243,9 @@ CREATE TABLE recipients (
     PRIMARY KEY (key, revision)
 );
 CREATE TABLE attempts (
-    asset VARCHAR, name VARCHAR, at BIGINT, number BIGINT, status VARCHAR, attempt BLOB, PRIMARY KEY (asset, name))""",
+    asset VARCHAR, name VARCHAR, at BIGINT, number BIGINT, status VARCHAR, attempt BLOB, PRIMARY KEY (asset, name));
+CREATE TABLE erasure_notices (recipient VARCHAR, number BIGINT, notice BLOB, PRIMARY KEY (recipient, number));
+CREATE TABLE erasure_backlogs (recipient VARCHAR PRIMARY KEY, backlog BLOB)""",
 }
 """The table definitions, by the schema version that introduced them. Statements are separated by a semicolon at the end
 of a line.
