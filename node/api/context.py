@@ -47,6 +47,7 @@ from comity.node.node_dir.worker_tokens import WorkerToken
 from comity.node.pooling.site import Site
 from comity.node.telemetry.metrics_at_scrape import MetricsExporter
 from comity.node.views import lineage as ancestry
+from comity.node.views.transfers import TransferLister
 from comity.protocol.bodies.workloads import Workload
 from comity.protocol.limits import INT_MAX
 from comity.protocol.serialization.identifiers import DIGEST_BYTES
@@ -123,6 +124,7 @@ class RequestContext:
     Attributes:
         refused_repeats: Automatically started steps that were recently refused, cached to delay submitting them again.
         audit_mode_counter: Records how steps in audit mode would have been decided.
+        transfers: Lists the versions that left the organization, and caches what it has read.
         worker: The calling worker's token, or `None` if the caller is a local program and not a worker.
         workload: What the node verified about the caller, if it is a trusted workload and not merely its launcher.
         retry_age_s: How many seconds ago a retried request was first sent, or `None` if this is the first attempt.
@@ -133,6 +135,7 @@ class RequestContext:
     refused_repeats: RefusalBackoff = field(default_factory=RefusalBackoff)
     audit_mode_counter: AuditModeCounter = field(default_factory=AuditModeCounter)
     project_rules: ProjectPolicyChecker = field(default_factory=ProjectPolicyChecker)
+    transfers: TransferLister = field(default_factory=TransferLister)
     worker: WorkerToken | None = None
     workload: Workload | None = None
     retry_age_s: float | None = None

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from functools import cache
 
-from comity.node.client.recipient_schemas import AttemptStatus
+from comity.node.client.recipient_schemas import Attempt, AttemptStatus
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import load_intent_state
 from comity.node.derived_state.disclosure_rules import RecipientName, name_delivery_recipient
@@ -33,6 +33,10 @@ class AttemptIndex:
         self.recipients = list_recipients(core)
         self._by_version = {attempt.version: attempt for attempt in self.attempts if attempt.version}
         self._name_recipient = cache(self._find_name)
+
+    def find_attempt(self, name: str) -> Attempt | None:
+        """Return a version's attempt. `name` is the result of `identify_attempt`."""
+        return self._by_version.get(name)
 
     def get_status(self, core: CoalitionCore, version_id: bytes, intent: bytes, name: str) -> AttemptStatus:
         """Return whether a version was sent. `name` is the result of `identify_attempt`."""

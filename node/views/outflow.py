@@ -94,7 +94,7 @@ class Egress(NamedTuple):
     recipient: RecipientName | None = None
 
 
-class _Event(NamedTuple):
+class EgressEvent(NamedTuple):
     """One disclosure. `key` identifies the version or step, and is the same in all of the node's coalitions.
 
     A delivery also has the name of its `attempt` and, if it isn't confirmed, its `intent`.
@@ -124,7 +124,7 @@ class EgressTracker:
         self._last_evidence = dict.fromkeys(_EVIDENCE_KINDS, 0)
         """The row number of the last record that was read, by record kind."""
         self._last_progress = dict[str, int]()
-        self._events = dict[bytes, list[_Event]]()
+        self._events = dict[bytes, list[EgressEvent]]()
         """The disclosures that each record shows, by the record's ID."""
         self._stale = set[bytes]()
         """The records to read again, because a related record has arrived or is still missing."""
@@ -138,21 +138,7 @@ class EgressTracker:
         """
         # A step can start days after it was requested.
         requested_since = since - VOTE_REQUEST_AGE_S_MAX
-        reader = _EventReader(core)
-        yield from self._mark_stale_records(core, requested_since)
-        for number, record_id in enumerate(list(self._stale), 1):
-            if (row := find_record_row(core, record_id)) is not None and row.kind in _EVIDENCE_KINDS:
-                yield from self._index_record(reader, row)
-            else:
-                self._stale.discard(record_id)
-            if number % BATCH_SIZE == 0:
-                yield
-        for kind, after in self._last_evidence.items():
-            for rows in _iter_row_batches(core, core.store.list_row_numbers(kind, requested_since, after)):
-                for row in rows:
-                    yield from self._index_record(reader, row)
-                    self._last_evidence[kind] = row.row_number
-                yield
+        yield from self.read_new_records(core, requested_since)
         for number, (record_id, events) in enumerate(list(self._events.items()), 1):
             if all(event.at < requested_since for event in events):
                 del self._events[record_id]
@@ -163,6 +149,28 @@ class EgressTracker:
                     history.events.add(event.key)
             if number % BATCH_SIZE**2 == 0:
                 yield
+
+    def read_new_records(self, core: CoalitionCore, since: int) -> Iterator[None]:
+        """Update the index with the records that are dated `since` or later, yielding between batches."""
+        reader = _EventReader(core)
+        yield from self._mark_stale_records(core, since)
+        for number, record_id in enumerate(list(self._stale), 1):
+            if (row := find_record_row(core, record_id)) is not None and row.kind in _EVIDENCE_KINDS:
+                yield from self._index_record(reader, row)
+            else:
+                self._stale.discard(record_id)
+            if number % BATCH_SIZE == 0:
+                yield
+        for kind, after in self._last_evidence.items():
+            for rows in _iter_row_batches(core, core.store.list_row_numbers(kind, since, after)):
+                for row in rows:
+                    yield from self._index_record(reader, row)
+                    self._last_evidence[kind] = row.row_number
+                yield
+
+    def list_events(self) -> list[EgressEvent]:
+        """Return the disclosures in the index, including the deliveries whose attempts failed."""
+        return [event for events in self._events.values() for event in events]
 
     def _mark_stale_records(self, core: CoalitionCore, since: int) -> Iterator[None]:
         """Mark the intents and versions that records have arrived about since the previous call."""
@@ -186,7 +194,7 @@ class EgressTracker:
             self._stale.discard(row.id)
 
 
-def _apply_attempt(core: CoalitionCore, event: _Event, attempts: AttemptIndex) -> Egress | None:
+def _apply_attempt(core: CoalitionCore, event: EgressEvent, attempts: AttemptIndex) -> Egress | None:
     """Return an event's route, with its recipient if it is a delivery, or `None` if the delivery failed."""
     egress = event.egress
     if egress.path.how != "delivery":
@@ -232,11 +240,11 @@ class _EventReader:
         self._sources = dict[bytes, tuple[set[Disclosure], bool]]()
         self._egresses = dict[Egress, Egress]()
 
-    def share_egress(self, event: _Event) -> _Event:
+    def share_egress(self, event: EgressEvent) -> EgressEvent:
         """Make equal routes use one object, so that the index doesn't store a list of columns for each event."""
         return event._replace(egress=self._egresses.setdefault(event.egress, event.egress))
 
-    def read_events(self, row: RecordRow) -> Generator[None, None, list[_Event]]:
+    def read_events(self, row: RecordRow) -> Generator[None, None, list[EgressEvent]]:
         if row.kind == "observation":
             return (yield from self._read_observation(row))
         if row.kind == "actuation":
@@ -250,7 +258,7 @@ class _EventReader:
         extracts = list(self._iter_partner_extracts(row, intent))
         return extracts or (yield from self._read_partner_uses(row, intent))
 
-    def _read_key_delivery(self, row: RecordRow) -> Generator[None, None, list[_Event]]:
+    def _read_key_delivery(self, row: RecordRow) -> Generator[None, None, list[EgressEvent]]:
         release = row.read_body(ShareRelease) if row.member == self._member else None
         if release is None or not (recipient := find_key_recipient(self._member, release)):
             return []
@@ -260,9 +268,9 @@ class _EventReader:
             if number % BATCH_SIZE == 0:
                 yield
         keys = (Egress(EgressPath(each.asset, "key", recipient), each) for each in disclosures if each.asset)
-        return [_Event(key, row.at, release.intent or row.id, release.intent) for key in keys]
+        return [EgressEvent(key, row.at, release.intent or row.id, release.intent) for key in keys]
 
-    def _iter_partner_extracts(self, row: RecordRow, intent: Intent) -> Iterator[_Event]:
+    def _iter_partner_extracts(self, row: RecordRow, intent: Intent) -> Iterator[EgressEvent]:
         """Yield the extracts that a partner's agent received of tables that this organization owns or co-owns."""
         core = self._core
         extracts = {group.asset for group in intent.classes if is_agent_extract(group)}
@@ -273,9 +281,9 @@ class _EventReader:
             if staged.asset in extracts and any(state and self._member in state.owners for state in states):
                 disclosure = self._reader.read_extract([(core, row.id)], staged.asset, row.member)
                 path = EgressPath(source, "extract", intent.requester)
-                yield _Event(Egress(path, disclosure), at, row.id, row.id)
+                yield EgressEvent(Egress(path, disclosure), at, row.id, row.id)
 
-    def _read_partner_uses(self, row: RecordRow, intent: Intent) -> Generator[None, None, list[_Event]]:
+    def _read_partner_uses(self, row: RecordRow, intent: Intent) -> Generator[None, None, list[EgressEvent]]:
         read = set[Disclosure]()
         for version in intent.collect_input_ids():
             if version not in self._inputs:
@@ -291,9 +299,9 @@ class _EventReader:
             Egress(EgressPath(each.asset, "use", row.member), each, is_confirmed=is_confirmed)
             for each in read
         )
-        return [_Event(use, row.at, row.id, row.id) for use in uses]
+        return [EgressEvent(use, row.at, row.id, row.id) for use in uses]
 
-    def _read_export(self, row: RecordRow) -> Generator[None, None, list[_Event]]:
+    def _read_export(self, row: RecordRow) -> Generator[None, None, list[EgressEvent]]:
         """Describe an export's version. If it lists no columns, as for an upload step, describe each of its inputs."""
         core = self._core
         reader = self._reader
@@ -320,11 +328,11 @@ class _EventReader:
                 yield
         egress = Egress(EgressPath(export.asset, "export", ""))
         exports = (egress._replace(disclosure=export._replace(contents=each)) for each in contents or {own})
-        return [_Event(each, row.at, row.id, _get_version_key(version)) for each in exports]
+        return [EgressEvent(each, row.at, row.id, _get_version_key(version)) for each in exports]
 
     def _read_possible_delivery(
         self, row: RecordRow, version: MaterializationRecord, destination: str
-    ) -> list[_Event]:
+    ) -> list[EgressEvent]:
         """Describe a version that `comity export` committed, but whose delivery isn't confirmed."""
         core = self._core
         header = row.read_header()
@@ -333,12 +341,12 @@ class _EventReader:
         path = EgressPath(version.asset, "delivery", get_directory(destination))
         egress = Egress(path, self._reader.read(core, row), is_confirmed=False)
         attempt = identify_attempt(core, row.id)
-        return [_Event(egress, row.at, row.id, _get_version_key(version), attempt, version.intent)]
+        return [EgressEvent(egress, row.at, row.id, _get_version_key(version), attempt, version.intent)]
 
-    def _read_observation(self, row: RecordRow) -> Generator[None, None, list[_Event]]:
+    def _read_observation(self, row: RecordRow) -> Generator[None, None, list[EgressEvent]]:
         body = row.read_body(Observation)
         header = row.read_header()
-        events = list[_Event]()
+        events = list[EgressEvent]()
         if body is None or header is None or header.outcome != "observed" or is_fetch_permission_only(body):
             return events
         is_own = row.member == self._member
@@ -354,7 +362,7 @@ class _EventReader:
             egress = yield from self._describe_transfer(row.id, header, body, found, version)
             if egress is not None:
                 attempt = identify_attempt(self._core, subject) if body.claim == DELIVERY_CLAIM else ""
-                events.append(_Event(egress, row.at, subject, _get_version_key(version), attempt))
+                events.append(EgressEvent(egress, row.at, subject, _get_version_key(version), attempt))
         return events
 
     def _describe_transfer(
@@ -395,13 +403,13 @@ class _EventReader:
         assets = sorted({_get_listed_name(source.asset) for source in sources})
         return Egress(path, disclosure, tuple(approvers), row.member, tuple(assets))
 
-    def _iter_own_step_events(self, row: RecordRow, intent: Intent) -> Iterator[_Event]:
+    def _iter_own_step_events(self, row: RecordRow, intent: Intent) -> Iterator[EgressEvent]:
         for path, output in _iter_own_egress_paths(intent):
             if (started := find_output_start(self._core, row.id, output)) is None:
                 continue
             linked = list_linked_intents(self._core, row.id)
             disclosure = self._reader.read_extract(linked, output) if path.how == "agent" else Disclosure()
-            yield _Event(Egress(path, disclosure), started[0], row.id, linked[0][1])
+            yield EgressEvent(Egress(path, disclosure), started[0], row.id, linked[0][1])
 
 
 def _find_own_sources(

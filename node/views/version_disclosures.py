@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from functools import cache, lru_cache
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from comity.attestation.evaluation.claims import (
     PermittedPartition,
@@ -18,8 +18,10 @@ from comity.attestation.evaluation.inherited_classes import (
     get_listed_column_classes,
     pack_column_classes,
 )
+from comity.attestation.policy.exports import get_export_settings
 from comity.attestation.policy.releases import is_class_within
 from comity.node.client.export_schemas import OUTGOING
+from comity.node.coalition.personal_column_names import list_possibly_personal_columns
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.approvers import get_signing_credential
 from comity.node.derived_state.export_entries import is_export_entry
@@ -37,7 +39,7 @@ from comity.protocol.bodies.execution import (
     VoteRequest,
 )
 from comity.protocol.bodies.governance import Policy
-from comity.protocol.decision_inputs.column_classes import PLAIN, ClassifiedColumns
+from comity.protocol.decision_inputs.column_classes import PLAIN, ClassifiedColumns, fold_case
 from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.pooling.records import is_pooled_query_pattern
 from comity.protocol.serialization.name_escaping import escape_column_name, unescape_column_name
@@ -105,6 +107,28 @@ def group_by_column(pairs: Iterable[tuple[str, str]]) -> dict[str, list[str]]:
     for column, value in sorted(pairs):
         grouped[column].append(value)
     return dict(grouped)
+
+
+def describe_columns(core: CoalitionCore, asset: str, contents: Contents) -> dict[str, Any]:
+    """Describe a version's columns, with the classes that they had then or that any policy gives them now."""
+    classes = set(contents.classes)
+    plain = set[str]()
+    for coalition in core.coalitions.list_active_cores():
+        if (governance := coalition.record_set.get_governance()) is not None:
+            classes |= classify_columns(governance, asset, contents.columns)
+            for export in governance.list_exports(asset):
+                plain |= get_export_settings(export).plain
+    names = list(map(unescape_column_name, contents.columns))
+    classed = group_by_column(classes)
+    labeled = {name for name, _ in (*classes, *contents.replaced)}
+    labeled.update(unescape_column_name(name) for name in contents.columns if fold_case(name) in plain)
+    return {
+        "classes": sorted(contents.data_classes),
+        "classed": classed,
+        "replaced": group_by_column(contents.replaced),
+        "guessed": [name for name in list_possibly_personal_columns(asset, names) if name not in labeled],
+        "columns": len(names),
+    }
 
 
 class DisclosureReader:

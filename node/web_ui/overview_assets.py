@@ -20,8 +20,7 @@ from comity.node.views.exports import iter_active_exports
 from comity.node.views.invalidated_versions import list_own_invalidated_versions
 from comity.node.views.paging import LISTED_MAX
 from comity.node.views.stored_data import StoredDataScan
-from comity.node.views.version_disclosures import DisclosureReader, find_record_row
-from comity.node.web_ui.overview_egress import describe_columns
+from comity.node.views.version_disclosures import DisclosureReader, describe_columns, find_record_row
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.decision_inputs.extracts import get_extract_source
 from comity.protocol.pooling.records import is_pooled_query_pattern

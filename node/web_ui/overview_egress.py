@@ -9,7 +9,6 @@ from functools import cache
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from comity.attestation.authority.epochs import list_epoch_signers
-from comity.attestation.policy.exports import get_export_settings
 from comity.node.coalition.personal_column_names import list_possibly_personal_columns
 from comity.node.core.control_records import iter_control_records
 from comity.node.core.core import CoalitionCore
@@ -18,10 +17,8 @@ from comity.node.derived_state.disclosure_rules import BASES, RecipientName, get
 from comity.node.derived_state.listing_quotas import select_round_robin
 from comity.node.derived_state.share_grants import list_recipient_changes
 from comity.node.views.outflow import Egress, EgressHistory, EgressPath
-from comity.node.views.version_disclosures import Authorization, Contents, classify_columns, group_by_column
-from comity.protocol.decision_inputs.column_classes import fold_case
+from comity.node.views.version_disclosures import Authorization, Contents, describe_columns
 from comity.protocol.decision_inputs.value_obligations import PSEUDONYM, REPLACEMENT_LABELS
-from comity.protocol.serialization.name_escaping import unescape_column_name
 
 AUTHORIZATIONS_MAX: Final = 20
 """The number of different combinations of policy versions and approvers in one row. Audit reports list all of them."""
@@ -36,28 +33,6 @@ class _Detail(NamedTuple):
 
     row: dict[str, Any]
     events: set[Hashable]
-
-
-def describe_columns(core: CoalitionCore, asset: str, contents: Contents) -> dict[str, Any]:
-    """Describe a version's columns, with the classes that they had then or that any policy gives them now."""
-    classes = set(contents.classes)
-    plain = set[str]()
-    for coalition in core.coalitions.list_active_cores():
-        if (governance := coalition.record_set.get_governance()) is not None:
-            classes |= classify_columns(governance, asset, contents.columns)
-            for export in governance.list_exports(asset):
-                plain |= get_export_settings(export).plain
-    names = list(map(unescape_column_name, contents.columns))
-    classed = group_by_column(classes)
-    labeled = {name for name, _ in (*classes, *contents.replaced)}
-    labeled.update(unescape_column_name(name) for name in contents.columns if fold_case(name) in plain)
-    return {
-        "classes": sorted(contents.data_classes),
-        "classed": classed,
-        "replaced": group_by_column(contents.replaced),
-        "guessed": [name for name in list_possibly_personal_columns(asset, names) if name not in labeled],
-        "columns": len(names),
-    }
 
 
 def build_egress_tables(

@@ -15,8 +15,7 @@ from comity.node.derived_state.recipients import find_feed, list_recipients, lis
 from comity.node.messages.catalog import find_catalog_entry
 from comity.node.messages.escaping import quote_for_shell
 from comity.node.views.delivery_attempts import AttemptIndex
-from comity.node.views.version_disclosures import DisclosureReader, find_record_row
-from comity.node.web_ui.overview_egress import describe_columns
+from comity.node.views.version_disclosures import DisclosureReader, describe_columns, find_record_row
 
 ATTEMPTS_MAX: Final = 400
 """The number of attempts on a recipient's page, which covers a year of one nightly feed."""
