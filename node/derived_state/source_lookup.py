@@ -51,10 +51,10 @@ def find_recorded_sources(core: CoalitionCore, request: SourceLookupRequest) -> 
     response = SourceLookupResponse(describe_all(exact), describe_all(similar), named)
     # A namesake on another host may be a replica, unless the source is known to be a recorded asset.
     namesakes = {} if response.exact or any(named) else similar
-    recorded = {source.location.casefold() for source in response.exact}
+    found = {source.location.casefold() for source in response.exact}
     for asset, location in (namesakes | exact).items():
         is_named = any(_has_same_name(location, dataset) for dataset in request.datasets)
-        if is_named and _format_location(location).casefold() not in recorded:
+        if is_named and _format_location(location).casefold() not in found:
             _require_record(core, asset, location)
     return response
 

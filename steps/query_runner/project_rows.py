@@ -92,7 +92,9 @@ class StreamedTable(ParquetTable):
     def select(self, names: Sequence[str]) -> ParquetTable:
         return replace(self, selected_columns=tuple(names))
 
-    def iter_batches(self) -> Iterator[Table]:
+    def iter_batches(self, batch_rows: int = 0) -> Iterator[Table]:
+        # The stream's writer has already chosen the size of the batches.
+        del batch_rows
         for batch in self._open_stream():
             # Arrow's reader trusts the offsets in a stream.
             redact_errors(batch.validate)(full=True)

@@ -47,7 +47,11 @@ types."""
 
 _KINDS: Final = (PANDAS, ARROW, READER, POLARS, POLARS_LAZY, RELATION)
 """The supported table kinds. Each is the name of a class in a library that a step may have imported."""
-_LAZY_CONVERTERS: Final = {POLARS_LAZY: to_lazy_frame, RELATION: to_duckdb_relation, READER: to_batch_reader}
+_LAZY_CONVERTERS: Final[Mapping[str, Callable[[ParquetTable], object]]] = {
+    POLARS_LAZY: to_lazy_frame,
+    RELATION: to_duckdb_relation,
+    READER: to_batch_reader,
+}
 """Converters for the table kinds that read rows from the file lazily."""
 
 log = logging.getLogger("comity")
