@@ -29,6 +29,7 @@ from comity.node.api import (
     bundle_routes,
     code_routes,
     delivery_routes,
+    erasure_routes,
     evidence_routes,
     export_prediction_routes,
     governance_routes,
@@ -43,6 +44,7 @@ from comity.node.api import (
     share_routes,
     stored_data_routes,
     subject_routes,
+    transfer_routes,
 )
 from comity.node.api.access import AccessControlMiddleware, Receive, Scope, Send
 from comity.node.api.context import RequestContext, build_json_response
@@ -62,6 +64,7 @@ _OPERATIONS: Final = (
     *delivery_routes.routes.operations,
     *export_prediction_routes.routes.operations,
     *recipient_routes.routes.operations,
+    *erasure_routes.routes.operations,
     *launch_routes.routes.operations,
     *agent_routes.routes.operations,
     *agent_routes.reader_routes.operations,
@@ -77,7 +80,10 @@ _OPERATIONS: Final = (
     *subject_routes.reader_routes.operations,
     *subject_routes.operator_routes.operations,
     *recipient_routes.reader_routes.operations,
+    *erasure_routes.reader_routes.operations,
+    *transfer_routes.reader_routes.operations,
     *recipient_routes.operator_routes.operations,
+    *erasure_routes.operator_routes.operations,
     *inspection_routes.reader_routes.operations,
     *reader_routes.routes.operations,
     *governance_routes.trial_routes.operations,

@@ -1,4 +1,4 @@
-"""Publishes and fetches recipients, and reports and fetches the attempts to send an export."""
+"""Publishes and fetches recipients, and reports and fetches the attempts to send an export or an erasure notice."""
 # ruff: noqa: SLF001  # a subclass would lose the retry behavior of a step's client
 # pyright: reportPrivateUsage=false
 
@@ -6,6 +6,16 @@ from __future__ import annotations
 
 from urllib.parse import urlencode
 
+from comity.node.client.erasure_schemas import (
+    DeliveredNotice,
+    DeliveredNoticesResponse,
+    ErasureKeysResponse,
+    ErasureListRequest,
+    ErasureListResponse,
+    ErasureRecipientRequest,
+    NoticeFileRequest,
+    NoticeFileResponse,
+)
 from comity.node.client.node_client import NodeClient, _decode_response
 from comity.node.client.recipient_schemas import (
     Attempt,
@@ -40,3 +50,34 @@ def fetch_attempts(client: NodeClient, asset: str, since: int = 0) -> list[Attem
 def report_attempt_failure(client: NodeClient, request: AttemptFailureRequest) -> Attempt:
     """Report that an export job didn't deliver a file. A repeated report changes nothing."""
     return client._post("/v1/attempt-failures", request, Attempt)
+
+
+def fetch_erasure_keys(client: NodeClient, request: ErasureListRequest) -> dict[str, bytes]:
+    """Fetch the keys with which to hash a recipient's list of erasures, by their check values."""
+    return client._post("/v1/erasure-keys", request, ErasureKeysResponse).keys
+
+
+def report_erasure_list(client: NodeClient, request: ErasureListRequest) -> ErasureListResponse:
+    return client._post("/v1/erasure-lists", request, ErasureListResponse)
+
+
+def check_notice(client: NodeClient, request: NoticeFileRequest) -> str:
+    """Get the last check before an erasure notice is uploaded, and return the ID of its record."""
+    return client._post("/v1/notice-checks", request, NoticeFileResponse).record
+
+
+def confirm_notice(client: NodeClient, request: NoticeFileRequest) -> str:
+    """Report that an erasure notice was uploaded, and return the ID of the delivery's record."""
+    return client._post("/v1/notice-deliveries", request, NoticeFileResponse).record
+
+
+def fetch_delivered_notices(client: NodeClient) -> list[DeliveredNotice]:
+    """Fetch the confirmed erasure notices. This needs the `reader` or `operator` role."""
+    return _decode_response(
+        client._request_bytes("GET", "/v1/erasure-notices", None), DeliveredNoticesResponse
+    ).notices
+
+
+def record_told_by_hand(client: NodeClient, recipient: str) -> None:
+    """State that someone has told a recipient what no notice can. This needs the `operator` role."""
+    client._post("/v1/erasures-told", ErasureRecipientRequest(recipient), ErasureRecipientRequest)

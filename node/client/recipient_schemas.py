@@ -73,6 +73,20 @@ class Feed:
 
 
 @dataclass(frozen=True, slots=True)
+class Erasures:
+    """A recipient's list of erased people, and the file that tells the recipient about those whom it received."""
+
+    source: FeedList
+    """Where the list is. It isn't an asset, so its `asset` is empty."""
+    name: str
+    """The notice's name, as for a feed."""
+    database: str = ""
+    """The URL of the list's database, if the list is a table."""
+    columns: dict[str, str] = field(default_factory=dict[str, str])
+    """The column that has the list's kind of ID, by export. If it is empty, the files must have only one kind."""
+
+
+@dataclass(frozen=True, slots=True)
 class RecipientEntry:
     """One entry of `recipients.toml`."""
 
@@ -102,10 +116,12 @@ class RecipientEntry:
     """What `gpg` reported about `encrypt_to` when the entry was published."""
     direct_upload: bool = False
     """Whether files are written to the SFTP server under their final names, because it can't rename them."""
+    erasures: Erasures | None = None
 
     @property
     def has_sequence(self) -> bool:
-        return any(map(has_sequence, (self.zip, self.manifest, *(feed.name for feed in self.files))))
+        notice = self.erasures.name if self.erasures else ""
+        return any(map(has_sequence, (self.zip, self.manifest, notice, *(feed.name for feed in self.files))))
 
     @property
     def is_indivisible(self) -> bool:

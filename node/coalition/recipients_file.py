@@ -15,6 +15,7 @@ from comity.node.client.file_names import EXAMPLE_VALUES, SEQUENCE_MAX, can_coll
 from comity.node.client.recipient_schemas import (
     FILE_BYTES_MAX,
     CsvOptions,
+    Erasures,
     Feed,
     FeedList,
     RecipientEntry,
@@ -100,6 +101,12 @@ _FEED: Final = {
     "new_pseudonym_key": Field(_Text),
     "layout": LAYOUT_FIELD,
 }
+_ERASURES: Final = {
+    **_LIST,
+    "from": Field(_Text),
+    "name": Field(_Text, required=True),
+    "columns": Field(Annotated[dict[str, str], TomlFormat("a table with a column's name for each export")]),
+}
 _RECIPIENT: Final = {
     "name": Field(_Text, required=True),
     "contact": Field(_Text),
@@ -112,6 +119,7 @@ _RECIPIENT: Final = {
     "zip": Field(_Text),
     "manifest": Field(_Text),
     "direct_upload": Field(_Flag),
+    "erasures": Field(Annotated[dict[str, Any], TomlFormat("a table")]),
     "first_sequence": Field(Annotated[int, TomlFormat("a positive whole number", _parse_sequence)]),
     "files": Field(
         Annotated[list[Any], TomlFormat("tables that each start with [[KEY.files]]")], required=True
@@ -186,6 +194,9 @@ def _read_recipient(document: TomlDocument, key: str, folder: Path) -> Recipient
         manifest=values.get("manifest", ""),
         first_sequence=values.get("first_sequence", 1),
         direct_upload=values.get("direct_upload", False),
+        erasures=_read_erasures(document, (key, "erasures"), values["erasures"], files)
+        if "erasures" in values
+        else None,
     )
     _require_valid_names(document, recipient, is_encrypted="encrypt_to" in values)
     if recipient.direct_upload and not recipient.to.startswith("sftp://"):
@@ -209,6 +220,8 @@ def _require_valid_names(document: TomlDocument, recipient: RecipientEntry, *, i
     files: dict[KeyPath, str] = {
         (key, "files", index, "name"): feed.name for index, feed in enumerate(recipient.files)
     }
+    if recipient.erasures is not None:
+        files[key, "erasures", "name"] = recipient.erasures.name
     uploads: dict[KeyPath, str] = {(key, "zip"): recipient.zip} if recipient.zip else files
     manifests: dict[KeyPath, str] = {(key, "manifest"): recipient.manifest} if recipient.manifest else {}
 
@@ -261,10 +274,29 @@ def _read_feed(document: TomlDocument, key: KeyPath, table: object) -> Feed:
 def _read_list(document: TomlDocument, key: KeyPath, table: object, feed: Mapping[str, Any]) -> FeedList:
     asset = str(key[-1])
     _require_own_asset(document, key, asset)
-    values = document.read(_LIST, key, table)
+    return _read_list_source(
+        document, key, asset, document.read(_LIST, key, table), has_database="table" in feed
+    )
+
+
+def _read_erasures(document: TomlDocument, key: KeyPath, table: object, files: list[Feed]) -> Erasures:
+    values: dict[str, Any] = document.read(_ERASURES, key, table)
+    database = values.get("from") or next((feed.source for feed in files if feed.table), "")
+    _require_no_credential(document, (*key, "from"), database)
+    source = _read_list_source(document, key, "", values, has_database=bool(database))
+    if "from" in values and "file" in values:
+        raise document.build_error((*key, "from"), "this applies only to a list in a `table`; remove it")
+    read_layout(document, key, {}, strip_encrypted_suffix(values["name"]))
+    columns: dict[str, str] = values.get("columns", {})
+    return Erasures(source, values["name"], database if "table" in values else "", columns)
+
+
+def _read_list_source(
+    document: TomlDocument, key: KeyPath, asset: str, values: Mapping[str, Any], *, has_database: bool
+) -> FeedList:
     if ("table" in values) == ("file" in values):
         raise document.build_error(key, "expected either `table` or `file`")
-    if "table" in values and "table" not in feed:
+    if "table" in values and not has_database:
         raise document.build_error(key, "a list can be a table only if `from` is a database; use `file`")
     source = values.get("table") or values["file"]
     _require_no_credential(document, key, source)

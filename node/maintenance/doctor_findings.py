@@ -57,6 +57,7 @@ CHECKS: Final = (
     "lists",
     "feeds",
     "uploads",
+    "erasures",
     "recipient_keys",
     "inspection",
     "stored_data",

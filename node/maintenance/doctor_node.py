@@ -549,6 +549,7 @@ def check_feeds(context: DoctorContext) -> Iterator[DoctorFinding]:
     results = {
         "feeds": "No feed has failed or is overdue.",
         "uploads": "No upload is waiting for its job's report.",
+        "erasures": "No recipient is known to lack a notice of an erasure.",
         "recipient_keys": "No recipient's OpenPGP key has expired or expires soon.",
     }
     for check, result in results.items():

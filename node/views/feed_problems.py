@@ -1,14 +1,16 @@
-"""Describes the feeds that have failed, are unconfirmed, or are overdue, for `comity why` and the node's health."""
+"""Describes the feeds that have failed, are unconfirmed, or are overdue, and the erasures that a recipient lacks."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
+from comity.libraries.phrases import format_count
 from comity.node.client.expiry_schemas import HealthProblem
-from comity.node.client.recipient_schemas import RECIPIENTS_FILE, FeedStatus
+from comity.node.client.recipient_schemas import RECIPIENTS_FILE, FeedStatus, PublishedRecipient
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import format_local_asset_name
+from comity.node.derived_state.erasure_notices import read_backlog
 from comity.node.derived_state.export_attempts import PROBLEM_STATES, list_feed_statuses
 from comity.node.derived_state.recipients import list_recipients
 from comity.node.messages.escaping import quote_for_shell
@@ -20,7 +22,11 @@ if TYPE_CHECKING:
 
 def iter_feed_problems(core: CoalitionCore) -> Iterator[HealthProblem]:
     """Yield a problem for each feed that needs attention, and one if a restore has stopped all recipients."""
-    if any(recipient.state == "restored" for recipient in list_recipients(core)):
+    recipients = list_recipients(core)
+    for recipient in recipients:
+        if recipient.entry.erasures is not None:
+            yield from _iter_erasure_problems(core, recipient)
+    if any(recipient.state == "restored" for recipient in recipients):
         yield {
             "check": "feeds",
             "verdict": "warning",
@@ -38,6 +44,44 @@ def iter_feed_problems(core: CoalitionCore) -> Iterator[HealthProblem]:
             "about": f"{name} to {feed.recipient}" if feed.recipient else name,
             "sentence": _describe_feed(name, feed),
             "command": _format_rerun(feed) or f"comity why {quote_for_shell(name)}",
+        }
+
+
+def _iter_erasure_problems(core: CoalitionCore, recipient: PublishedRecipient) -> Iterator[HealthProblem]:
+    """Yield a problem for the erasures that await a notice, and for those that someone has to pass on."""
+    entry = recipient.entry
+    backlog = read_backlog(core, entry.key)
+    command = f"comity export --recipient {quote_for_shell(entry.key)}"
+    is_stopped = recipient.state in ("ended", "removed")
+    problems: dict[str, tuple[str, str]] = {}
+    if backlog.due and not is_stopped:
+        sentence = f"{entry.name} hasn't been told about {format_count(backlog.due, 'erasure')}."
+        problems["notice"] = (sentence, command)
+        if backlog.is_waiting:
+            sentence += " The notice is for more than a tenth of its people, so it waits for a confirmation."
+            problems["notice"] = (sentence, f"{command} --confirm-erasures {backlog.due}")
+
+    who = f"{entry.name} ({entry.contact})" if entry.contact else entry.name
+    by_hand = backlog.untold if is_stopped else backlog.by_hand
+    if by_hand:
+        reason = (
+            "it gets no more files"
+            if is_stopped
+            else "it has no confirmed ID or pseudonym that a notice can list"
+        )
+        sentence = f"Someone has to tell {who} about {format_count(by_hand, 'erasure')}, because {reason}."
+        problems["by hand"] = (sentence, f"{command} --told-by-hand")
+    if backlog.is_unsearched and backlog.listed not in (0, backlog.told_listed):
+        sentence = f"Someone has to check whether {who} received erased people, because it got files without an index."
+        problems["unsearched"] = (sentence, f"{command} --told-by-hand")
+    for topic, (sentence, remedy) in problems.items():
+        about = f"{entry.key} ({topic})"
+        yield {
+            "check": "erasures",
+            "verdict": "warning",
+            "about": about,
+            "sentence": sentence,
+            "command": remedy,
         }
 
 

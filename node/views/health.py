@@ -65,6 +65,7 @@ CHECKS: Final = (
     "lists",
     "feeds",
     "uploads",
+    "erasures",
     "recipient_keys",
     "inspection",
 )

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from comity.libraries.openpgp import PublicKey, strip_encrypted_suffix
-from comity.node.client import CodedReason, NodeError, StepRequest
+from comity.node.client import CodedReason, NodeError, PermittedOutput, StepRequest
 from comity.node.client.connections import DEFAULT_OUTAGE_WAIT_S, resolve_outage_wait
 from comity.node.client.delivery_schemas import (
     EXPORT_ORCHESTRATOR,
@@ -79,6 +79,7 @@ class Export:
 
     Attributes:
         current_list: The list that is being imported, or whose import has failed.
+        permitted: What the permit allows, with its keys, once the file has been staged.
 
     Raises:
         `ConfigError`: if an option is invalid, or no node is configured.
@@ -115,6 +116,7 @@ class Export:
         self._purpose = options.purpose
         self._route: ExportRoute | None = None
         self._inputs: list[Asset] = []
+        self.permitted: PermittedOutput | None = None
         self.report = ExportReport(
             options.asset, destination=self._destination.display, name_in_zip=options.name_in_zip
         )
@@ -208,6 +210,7 @@ class Export:
             )
             version = self._run_step(self._source, self._inputs, output, self._route, self._read_rows)
             self.report.version = version
+            self.permitted = output.permitted
             self._attempt.version = version.record
             # Open the file and delete it, so that nothing remains even if the upload is killed.
             file = open_files.enter_context(output.file.open("rb"))

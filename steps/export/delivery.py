@@ -9,10 +9,13 @@ from __future__ import annotations
 import secrets
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from dataclasses import replace
 
 from comity.node.client import CodedReason, NodeError
-from comity.node.client.delivery_schemas import DeliveryRequest
+from comity.node.client.delivery_schemas import DeliveryRequest, DeliveryResponse
+from comity.node.client.erasure_schemas import NoticeFileRequest
 from comity.node.client.lease_schemas import LeaseRequest
+from comity.node.client.recipient_client import check_notice, confirm_notice
 from comity.protocol.errors import ComityError, ConfigError
 from comity.steps.export.destinations import RenameFailedError, upload_file
 from comity.steps.export.file_urls import FileUrl
@@ -113,6 +116,9 @@ class Delivery:
         """Lease every destination, in the same order as any other run, so that two runs can't block each other."""
         for upload in sorted(uploads, key=lambda each: each.destination.display):
             first = upload.contents[0]
+            # An erasure notice has no version. The leases of its recipient's files cover it.
+            if isinstance(first.check, NoticeFileRequest):
+                continue
             request = LeaseRequest(
                 secrets.token_hex(16),
                 first.attempt.run,
@@ -128,7 +134,9 @@ class Delivery:
     def _require_sendable(self, files: Sequence[StagedFile]) -> None:
         for each in files:
             self.current = [each]
-            if self._client.check_sendable(each.check).has_list_changed:
+            if isinstance(each.check, NoticeFileRequest):
+                each.report.version = replace(each.version, record=check_notice(self._client, each.check))
+            elif self._client.check_sendable(each.check).has_list_changed:
                 raise ListChangedError(f"A filter list of {each.version.asset} has changed.")
         self.current = files
         # Renew the leases last, so that the commit has all of their time.
@@ -176,7 +184,10 @@ class Delivery:
                 each.version.record, each.destination.display, report.sha256, report.size
             )
             try:
-                response = self._client.confirm_delivery(request)
+                if isinstance(each.check, NoticeFileRequest):
+                    response = DeliveryResponse(confirm_notice(self._client, each.check))
+                else:
+                    response = self._client.confirm_delivery(request)
             except (ConfigError, NodeError) as exc:
                 raise DeliveryError(f"The node didn't sign the completed upload: {as_sentence(exc)}") from exc
             report.delivery = response.record

@@ -63,8 +63,8 @@ def require_not_stopped(recipient: PublishedRecipient) -> None:
 
 
 def require_all_files_in_scope(recipient: PublishedRecipient) -> None:
-    """Refuse to send some of a recipient's files under a ZIP file, manifest, or number that implies all of them."""
-    if recipient.has_hidden_files and recipient.entry.is_indivisible:
+    """Refuse to send some of a recipient's files under a ZIP file, manifest, number, or notice that covers all."""
+    if recipient.has_hidden_files and (recipient.entry.is_indivisible or recipient.entry.erasures):
         text = (
             f"The files of {recipient.entry.key} form one delivery, but this worker's token doesn't cover all of their"
             " exports. Run the job with a token that does."

@@ -25,7 +25,7 @@ def build_manifest(uploads: Sequence[Upload], destination: FileUrl) -> Upload:
                 "file": each.report.name_in_zip or name,
                 "rows": each.version.rows,
                 "columns": list(each.columns),
-                "record": each.version.record,
+                "record": (each.report.version or each.version).record,
             }
             # JSON escapes any line break in a column's name, which would end the comment.
             lines.append(f"# {json.dumps(facts)}\n")

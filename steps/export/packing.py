@@ -17,6 +17,7 @@ from typing import BinaryIO
 
 from comity.libraries.openpgp import PublicKey
 from comity.node.client.delivery_schemas import SendCheckRequest
+from comity.node.client.erasure_schemas import NoticeFileRequest
 from comity.steps.export.attempts import ExportAttempt
 from comity.steps.export.destinations import CHUNK_BYTES, compress_chunks, read_verified_chunks
 from comity.steps.export.encryption import encrypt_chunks
@@ -27,7 +28,7 @@ from comity.steps.python_api.step import Version
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StagedFile:
-    """The recorded file of one export, in its final layout.
+    """The recorded file of one export, or an erasure notice, in its final layout.
 
     Attributes:
         digest: The hex digest that `file` must have.
@@ -44,7 +45,7 @@ class StagedFile:
     destination: FileUrl
     is_gzipped: bool
     key: PublicKey | None
-    check: SendCheckRequest
+    check: SendCheckRequest | NoticeFileRequest
     attempt: ExportAttempt
     report: ExportReport
 
@@ -80,7 +81,8 @@ def _write_zip(files: Sequence[StagedFile], stack: ExitStack) -> Upload:
             member = zipfile.ZipInfo(each.report.name_in_zip, time.gmtime()[:6])
             member.compress_type = zipfile.ZIP_DEFLATED
             # With the size, only a large file gets the ZIP64 extension, which old tools can't read.
-            member.file_size = os.fstat(each.file.fileno()).st_size
+            member.file_size = each.file.seek(0, os.SEEK_END)
+            each.file.seek(0)
             with archive.open(member, "w") as stream:
                 stream.writelines(_read_and_close(each.file, each.digest))
     return Upload(output, _hash_and_rewind(output), files[0].destination, files)

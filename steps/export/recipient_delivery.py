@@ -9,15 +9,17 @@ from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
-from comity.node.client import CodedReason, NodeClient
+from comity.node.client import CodedReason, NodeClient, PermittedOutput
 from comity.node.client.file_names import NameValues, format_file_name
 from comity.node.client.recipient_schemas import Feed, RecipientEntry
+from comity.protocol.errors import ComityError
 from comity.steps.export import feeds
 from comity.steps.export.attempts import ExportAttempt, is_waiting_for_decision
 from comity.steps.export.command import Export, report_file_errors
 from comity.steps.export.delivery import Delivery, DeliveryError, ListChangedError
 from comity.steps.export.destinations import require_reachable
 from comity.steps.export.dry_run import DryRun
+from comity.steps.export.erasure_notice import NOTICE_LABEL, ErasureList
 from comity.steps.export.file_urls import FileUrl
 from comity.steps.export.options import ExportOptions
 from comity.steps.export.packing import StagedFile
@@ -51,6 +53,7 @@ class RecipientDelivery:
 
     Attributes:
         runs: The result for each of the recipient's files.
+        notice: The result for the erasure notice, unless there is nobody to list.
     """
 
     def __init__(
@@ -70,6 +73,8 @@ class RecipientDelivery:
         self._imported_lists = imported_lists
         self._is_dry_run = is_dry_run
         self.runs: list[FeedRun] = []
+        self.notice: FeedRun | None = None
+        self._erasures: ErasureList | None = None
         for feed in entry.files:
             # Until the names are known, a failure is reported for the directory.
             attempt = ExportAttempt(
@@ -99,6 +104,17 @@ class RecipientDelivery:
             raise
         finally:
             self._report_failures()
+        self._update_backlog()
+
+    def _update_backlog(self) -> None:
+        """Let the node work out whom the recipient still hasn't been told about, now that the delivery has ended."""
+        if self._erasures is not None and not self._is_dry_run:
+            try:
+                self._erasures.report()
+            except ComityError as exc:
+                log.warning(
+                    "Comity: The warnings about the erasures of %s may be outdated. %s", self._entry.key, exc
+                )
 
     @contextmanager
     def _blame(self, runs: Sequence[FeedRun]) -> Generator[None]:
@@ -141,6 +157,7 @@ class RecipientDelivery:
         is_second_run: bool,
     ) -> None:
         # Check every file even after an error, so that one run reports all mistakes, and requests all approvals.
+        self.notice = None
         snapshots = {} if self._is_dry_run else _create_snapshots(self._entry.files)
         jobs: list[tuple[FeedRun, Export]] = []
         for run in self.runs:
@@ -152,7 +169,7 @@ class RecipientDelivery:
                 else:
                     job.prepare()
                 jobs.append((run, job))
-        if len(jobs) < len(self.runs):
+        if len(jobs) < len(self.runs) or not self._read_erasures():
             return
         manifest = self._locate_manifest()
         if self._is_dry_run:
@@ -164,13 +181,55 @@ class RecipientDelivery:
             staged = self._stage(jobs, list(snapshots.values()), open_files, is_second_run=is_second_run)
             if len(staged) < len(self.runs):
                 return
+            runs = list(self.runs)
+            if notice := self._stage_notice(staged):
+                runs.append(notice[0])
+                staged.append(notice[1])
+            elif self._has_notice_failed:
+                return
             is_direct = self._entry.direct_upload
             delivery = Delivery(jobs[0][1].client, staged, show_progress, manifest, is_direct=is_direct)
             try:
                 delivery.send()
             except Exception as exc:  # noqa: BLE001  # as in `_blame`
-                for run, file in zip(self.runs, staged, strict=True):
+                for run, file in zip(runs, staged, strict=True):
                     run.error = exc if file in delivery.current else None
+
+    def _create_notice_run(self) -> FeedRun:
+        report = ExportReport(NOTICE_LABEL, destination=self._entry.to)
+        return FeedRun(Feed(NOTICE_LABEL, "", ""), ExportAttempt("", None), report)
+
+    @property
+    def _has_notice_failed(self) -> bool:
+        """Whether the notice stops the delivery. One that only waits for a confirmation doesn't."""
+        error = self.notice.error if self.notice else None
+        return error is not None and not is_waiting_for_decision(error)
+
+    def _read_erasures(self) -> bool:
+        """Read the recipient's list of erasures, if it has one, and return whether the delivery can continue."""
+        run = self._create_notice_run()
+        if self._entry.erasures is not None:
+            with self._blame([run]):
+                self._erasures = ErasureList(self._client, self._entry, self._entry.erasures)
+        self.notice = run if run.error else None
+        return run.error is None
+
+    def _stage_notice(self, staged: Sequence[StagedFile]) -> tuple[FeedRun, StagedFile] | None:
+        if self._erasures is None:
+            return None
+        files: list[tuple[Feed, StagedFile, PermittedOutput]] = []
+        for each, file in zip(self.runs, staged, strict=True):
+            assert each.job is not None and each.job.permitted is not None  # noqa: S101, PT018  # the file is staged
+            files.append((each.feed, file, each.job.permitted))
+        self.notice = run = self._create_notice_run()
+        with self._blame([run]):
+            notice = self._erasures.stage_notice(
+                files, self._values, self._common.confirmed_erasures, run.report
+            )
+            if notice is not None:
+                return run, notice
+            self.notice = None
+        return None
 
     def _create_job(
         self, run: FeedRun, show_progress: Callable[[str], None], snapshot: SharedSnapshot | None
@@ -218,11 +277,14 @@ class RecipientDelivery:
 
     def _report_failures(self) -> None:
         """Give an error to each file that another one has stopped, and report all errors to the node."""
-        stopped = [run for run in self.runs if run.error is not None]
+        runs = list(self.runs)
+        if self.notice is not None and (self.notice.error is None or self._has_notice_failed):
+            runs.append(self.notice)
+        stopped = [run for run in runs if run.error is not None]
         if not stopped:
             return
         failed = [run for run in stopped if run.error and not is_waiting_for_decision(run.error)]
-        for run in self.runs:
+        for run in runs:
             if run.error is None:
                 run.error = _build_incomplete_error(
                     run.report, (failed or stopped)[0].feed.export, is_waiting=not failed
@@ -230,7 +292,7 @@ class RecipientDelivery:
             if not run.report.has_begun_upload:
                 run.report.withdraw_version()
             # A recorded version without a reported end would count as a possible disclosure.
-            if run.error is not None and (run.attempt.version or not is_waiting_for_decision(run.error)):
+            if run.attempt.version or not is_waiting_for_decision(run.error):
                 run.attempt.report_error(run.error)
 
 

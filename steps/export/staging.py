@@ -91,9 +91,9 @@ class ExportLocation(StagedLocation):
     ) -> None:
         self._writer = ExportWriter(layout or FileLayout(separator=","))
         super().__init__(asset, folder, file_format, self._writer)
-        self._file_format = file_format
+        self._file_format: FileFormat = file_format
         self._expected = expected
-        self._permitted: PermittedOutput | None = None
+        self._lifecycle: StepLifecycle | None = None
         self._sample: Table | None = None
 
     def count_writable_rows(self, table: BatchedTable) -> int:
@@ -124,11 +124,16 @@ class ExportLocation(StagedLocation):
                 "it is also shared with a partner, whose node can read only the default layout. Remove the layout",
             )
         self.allowlist = permitted.columns
-        self._permitted = permitted
+        self._lifecycle = lifecycle
+
+    @property
+    def permitted(self) -> PermittedOutput:
+        """What the permit allows. The output's start adds its keys and its subject column."""
+        assert self._lifecycle is not None  # noqa: S101  # the step has a permit
+        return self._lifecycle.require_permitted_output(self.name, "")
 
     def open_source(self, source: Source, *, is_recorded: bool) -> Any:
-        assert self._permitted is not None  # noqa: S101  # the step has a permit
-        rows = open_source_rows(source, self._permitted, is_recorded=is_recorded)
+        rows = open_source_rows(source, self.permitted, is_recorded=is_recorded)
         self._sample = rows.sample
         return rows.reader
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 from comity.node.client import NodeError
@@ -108,7 +108,25 @@ def _describe_new_recipient(recipient: RecipientEntry) -> str:
     return (
         f"The new recipient {recipient.key} ({recipient.name}) will get {exports} at {recipient.to}, for the purpose"
         f" {recipient.purpose}, {end}{_describe_key(recipient)}"
+        + (f", and {_describe_notices(recipient)}" if recipient.erasures else "")
     )
+
+
+def _describe_notices(recipient: RecipientEntry) -> str:
+    erasures = recipient.erasures
+    if erasures is None:
+        return "no erasure notices"
+    listed = erasures.source
+    details = [f"the column {listed.id_column} of {listed.source}"]
+    if erasures.database:
+        details.append(f"in {erasures.database}")
+    details += (
+        f"read with {name} {value!r}"
+        for name, value in asdict(listed.csv).items()
+        if value not in ("", 0, None)
+    )
+    details += (f"compared with {column} in {export}" for export, column in erasures.columns.items())
+    return f"erasure notices named {erasures.name} (from {', '.join(details)})"
 
 
 def _list_current_keys(published: Mapping[str, PublishedRecipient]) -> list[str]:
@@ -144,6 +162,8 @@ def _iter_losses(before: RecipientEntry, after: RecipientEntry) -> Iterator[str]
     for setting in ("zip", "manifest", "first_sequence", "direct_upload"):
         if (value := getattr(after, setting)) != getattr(before, setting):
             yield f"`{setting}` will be {json.dumps(value)} instead of {json.dumps(getattr(before, setting))}"
+    if after.erasures != before.erasures:
+        yield f"it will get {_describe_notices(after)} instead of {_describe_notices(before)}"
     for other in sorted(set(after.joins_with) - set(before.joins_with)):
         yield f"its pseudonyms may be joined with those of {other}"
     earlier = {feed.export: feed for feed in before.files}

@@ -24,7 +24,9 @@ from comity.node.cli.terminal.options import (
     find_step_node_directory,
 )
 from comity.node.cli.terminal.output import print_json, print_to_stderr, show_lines
+from comity.node.client.erasure_schemas import HASHES_MAX
 from comity.node.client.file_names import SEQUENCE_MAX
+from comity.node.client.recipient_client import record_told_by_hand
 from comity.node.client.recipient_schemas import RECIPIENTS_FILE
 from comity.node.messages.escaping import quote_for_shell
 from comity.protocol.errors import ConfigError, DecodeError
@@ -47,6 +49,22 @@ _DirectUpload = Annotated[
     bool,
     declare_flag(
         "--direct-upload", "Write the final name directly, for an SFTP server that can't rename files."
+    ),
+]
+_ConfirmErasures = Annotated[
+    int,
+    declare_number_option(
+        0,
+        HASHES_MAX,
+        "With --recipient, send a large erasure notice for up to this many people.",
+        metavar="PEOPLE",
+    ),
+]
+_ToldByHand = Annotated[
+    bool,
+    declare_flag(
+        "--told-by-hand",
+        "With --recipient, send nothing, and record that someone has told it the erasures that no notice can list.",
     ),
 ]
 _SequenceNumber = Annotated[int, declare_number_option(0, SEQUENCE_MAX, _SEQUENCE_HELP, metavar="NUMBER")]
@@ -72,6 +90,8 @@ def export(
     missing: declared.Missing = False,
     day: declared.Day = "",
     sequence: _SequenceNumber = 0,
+    confirm_erasures: _ConfirmErasures = 0,
+    told_by_hand: _ToldByHand = False,
     yes: declared.Yes = False,
     dry_run: declared.DryRun = False,
     table: declared.Table = "",
@@ -121,6 +141,11 @@ def export(
     from comity.steps.export.options import ExportOptions
     from comity.steps.tables.formats import CsvSettings
 
+    if (confirm_erasures or told_by_hand) and len(recipients or []) != 1:
+        raise ConfigError("--confirm-erasures and --told-by-hand need exactly one --recipient.")
+    if recipients and told_by_hand:
+        _record_told_by_hand(at, recipients[0], is_dry_run=dry_run)
+        return
     home = find_step_node_directory(at.home)
     if credential and home is not None:
         credential = at.load_signing_context().resolve_record_id(credential, "credential")
@@ -158,6 +183,7 @@ def export(
             encrypt_to=export_terms.read_key_text(encrypt_to),
             min_rows=min_rows,
             max_shrink=export_terms.parse_max_shrink(max_shrink),
+            confirmed_erasures=confirm_erasures,
             is_direct_upload=direct_upload,
         )
     if not is_feed_job:
@@ -173,6 +199,13 @@ def export(
         raise ConfigError("--max-shrink would apply to every feed. Replace --all with --recipient.")
     _require_only_job_options(options, bundle)
     FeedJob(at, options, FeedSelection(recipients or [], day, missing, dry_run, yes, sequence)).run()
+
+
+def _record_told_by_hand(at: CommonOptions, recipient: str, *, is_dry_run: bool) -> None:
+    if is_dry_run:
+        raise ConfigError("--told-by-hand sends nothing. Remove --dry-run.")
+    record_told_by_hand(at.load_signing_context().create_operator_client(), recipient)
+    show_lines({"recipient": recipient}, at.as_json, f"Recorded that someone has told {recipient}.")
 
 
 def _run_export(
@@ -213,8 +246,8 @@ def _require_only_job_options(options: ExportOptions, bundle: Path | None) -> No
     if bundle is not None or options.has_feed_settings:
         raise ConfigError(
             f"With --recipient or --all, each feed's settings come from comity/{RECIPIENTS_FILE}. Remove ASSET and all"
-            " options except --date, --sequence, --missing, --max-shrink, --dry-run, --yes, --wait, --credential,"
-            " --ticket, --home, and --json."
+            " options except --date, --sequence, --missing, --max-shrink, --confirm-erasures, --dry-run, --yes, --wait,"
+            " --credential, --ticket, --home, and --json."
         )
 
 

@@ -24,6 +24,7 @@ from comity.protocol.errors import ComityError, ConfigError
 from comity.steps.export import feeds
 from comity.steps.export.attempts import is_waiting_for_decision
 from comity.steps.export.command import connect_to_node
+from comity.steps.export.erasure_notice import ErasureList
 from comity.steps.export.options import ExportOptions
 from comity.steps.export.project import find_export_project
 from comity.steps.export.recipient_delivery import FeedRun, RecipientDelivery
@@ -70,6 +71,7 @@ class FeedJob:
                 for feed in recipient.entry.files:
                     result = {"outcome": "skipped", "reason": reason}
                     self._show(recipient, feed, "skipped", result, f"Skipped. {reason}")
+                self._report_untold(recipient)
             else:
                 self._send(recipient)
 
@@ -81,6 +83,16 @@ class FeedJob:
             raise typer.Exit(NEGATIVE)
         if counts["waiting"]:
             raise typer.Exit(DEFERRED)
+
+    def _report_untold(self, recipient: PublishedRecipient) -> None:
+        """Let the node warn about the erasures of a recipient that gets no notices anymore."""
+        entry = recipient.entry
+        if entry.erasures is None or self._selection.is_dry_run or not feeds.describe_stop(recipient):
+            return
+        try:
+            ErasureList(self._client, entry, entry.erasures).report()
+        except ComityError as exc:
+            print_to_stderr(f"The warnings about the erasures of {entry.key} may be outdated. {exc}")
 
     def _plan(self) -> dict[str, str]:
         """Return why each skipped recipient is skipped, by key, and confirm an outdated date for the others."""
@@ -129,6 +141,8 @@ class FeedJob:
             raise
         for run in delivery.runs:
             self._show_result(recipient, run)
+        if delivery.notice is not None:
+            self._show_result(recipient, delivery.notice)
         if (manifest := delivery.runs[0].report.manifest) and not self._at.as_json:
             verb = "Would send" if selection.is_dry_run else "Sent"
             show_lines({}, self._at.as_json, f"{entry.key}: {verb} the manifest to {manifest}.")

@@ -10,7 +10,13 @@ from typing import Any
 from comity.libraries.openpgp import read_public_key
 from comity.node.client import CodedReason
 from comity.node.client.local_node import RULES_FOLDER
-from comity.node.client.recipient_schemas import FILE_BYTES_MAX, RECIPIENTS_FILE, Feed, RecipientEntry
+from comity.node.client.recipient_schemas import (
+    FILE_BYTES_MAX,
+    RECIPIENTS_FILE,
+    Erasures,
+    Feed,
+    RecipientEntry,
+)
 from comity.node.node_dir.private_files import read_toml
 from comity.protocol.errors import ConfigError
 from comity.steps.lifecycle.errors import StepRefused
@@ -59,8 +65,22 @@ def _has_feed(tables: dict[str, Any], entry: RecipientEntry, feed: Feed, today: 
         table = tables[entry.key]
         is_listed = any(_is_same_feed(each, feed) for each in table["files"])
         until = date.fromisoformat(str(table.get("until", date.max)))
-        return is_listed and until.isoformat() >= today
+        return (
+            is_listed
+            and _has_same_erasures(table.get("erasures"), entry.erasures)
+            and until.isoformat() >= today
+        )
     return False
+
+
+def _has_same_erasures(table: dict[str, Any] | None, published: Erasures | None) -> bool:
+    """Check whether a file's table still has the published list, because a notice can't be recalled."""
+    if published is None:
+        return True
+    if table is None:
+        return False
+    source = ((table.get("table") or table["file"]).strip(), table["id"].strip())
+    return source == (published.source.source, published.source.id_column)
 
 
 def _is_same_feed(table: dict[str, Any], feed: Feed) -> bool:

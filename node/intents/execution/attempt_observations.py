@@ -40,7 +40,7 @@ def record_attempt_start(core: CoalitionCore, version: Version, attempt: Attempt
     for coalition, record in list_records_across_coalitions(core, version):
         if find_delivery(coalition, record) or list_open_starts(_list_observations(coalition, record)):
             continue
-        if not _sign(coalition, record, START_CLAIM, _save_details(coalition, attempt)):
+        if not sign_observation(coalition, record, START_CLAIM, _save_details(coalition, attempt)):
             message = (
                 f"The file can't be sent, because {coalition.name} no longer accepts this node's signature."
             )
@@ -55,9 +55,9 @@ def record_attempt_failure(core: CoalitionCore, version: Version, attempt: Attem
         observations = _list_observations(coalition, record)
         if not observations:
             # The file never passed its last check, so there is no start to end.
-            _sign(coalition, record, FAILURE_CLAIM, _save_details(coalition, attempt))
+            sign_observation(coalition, record, FAILURE_CLAIM, _save_details(coalition, attempt))
         for start in list_open_starts(observations):
-            _sign(coalition, record, FAILURE_CLAIM, start.shown)
+            sign_observation(coalition, record, FAILURE_CLAIM, start.shown)
 
 
 def find_started_attempt(core: CoalitionCore, version: Version) -> DeliveryAttempt | None:
@@ -90,8 +90,8 @@ def _save_details(core: CoalitionCore, attempt: Attempt) -> bytes:
     return digest
 
 
-def _sign(core: CoalitionCore, version: Version, claim: str, digest: bytes | None) -> bool:
-    """Sign and durably store an observation about a version, and return whether the coalition accepted it."""
+def sign_observation(core: CoalitionCore, version: Version, claim: str, digest: bytes | None) -> bytes | None:
+    """Sign and durably store an observation about a version, and return its ID if the coalition accepted it."""
     record = core.identity.signing_identity.create_record(
         "observation",
         Observation(NO_SALT, claim, shown=digest),
@@ -99,4 +99,5 @@ def _sign(core: CoalitionCore, version: Version, claim: str, digest: bytes | Non
         subject=(version.id,),
         outcome="observed",
     )
-    return bool(core.admit_records([record], own=True, notify=False, durable=True).admitted)
+    is_admitted = core.admit_records([record], own=True, notify=False, durable=True).admitted
+    return record.id if is_admitted else None

@@ -88,6 +88,7 @@ def test_valid_node_directory_has_no_errors(home: NodeDirectory) -> None:
     assert {finding.check for finding in findings if finding.verdict == "not tried"} == {
         "feeds",
         "uploads",
+        "erasures",
         "recipient_keys",
         "export_writers",
         "shares",
