@@ -38,11 +38,12 @@ from comity.node.intents.runs.held_run_updates import withdraw_outdated_intents
 from comity.node.maintenance.audit_mode_signing import sync_audit_mode
 from comity.node.maintenance.coalition_file_sync import GovernanceRecords, update_coalition_files
 from comity.node.maintenance.proposal_files import build_proposal_files, sync_proposal_files
+from comity.node.node_dir.person_index import expire_people
 from comity.node.startup import NodeDirectoryContents, update_covered_assets_file
 from comity.node.store.rows import DAY_S
 from comity.node.telemetry.instrumented_transport import RunnableTransport
 from comity.node.views.node_state import build_governed_file
-from comity.protocol.errors import ConfigError
+from comity.protocol.errors import ConfigError, StoreError
 from comity.protocol.serialization.identifiers import get_member_id
 
 log = structlog.get_logger("comity.node")
@@ -201,6 +202,14 @@ class PeriodicTasks:
                 times.append(path.stat().st_mtime_ns)
         return times
 
+    async def _expire_people(self) -> None:
+        retention_s = self.directory.config.people_days * DAY_S
+        # A damaged index must not stop the node. Uploads and lookups report it.
+        with suppress(StoreError):
+            await trio.to_thread.run_sync(
+                expire_people, self.directory.home, self.core.clock.now(), retention_s
+            )
+
     async def run_refresh_loop(self) -> None:
         """Call `refresh` every minute, and also when an epoch, certificate, policy, or address may have changed.
 
@@ -208,7 +217,8 @@ class PeriodicTasks:
 
         The node stores some data values in order to show users what a policy withheld, and this loop erases them. Every
         `ERASE_INTERVAL_S` seconds, it erases the values that are too old. After a person withdraws consent, it erases
-        all values stored until then, because the node can't tell which ones belong to that person.
+        all values stored until then, because the node can't tell which ones belong to that person. It expires the
+        person index at the same times.
         """
         next_erase_at = trio.current_time()
         last_seen = 0
@@ -219,6 +229,7 @@ class PeriodicTasks:
                 await self.service.call(
                     self.core.store.erase_withheld_values, max(kept_since, withdrawn_at + 1)
                 )
+                await self._expire_people()
                 next_erase_at = trio.current_time() + ERASE_INTERVAL_S
                 last_seen = withdrawn_at
             changed = self.service.get_governance_change_event()

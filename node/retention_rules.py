@@ -234,6 +234,8 @@ TABLES: Final = {
     "deliveries": TableRetentionRule(),
     "signed_details": TableRetentionRule(),
     "attempts": TableRetentionRule(),
+    "erasure_notices": TableRetentionRule(),
+    "erasure_backlogs": TableRetentionRule(),
     "recipients": TableRetentionRule(),
     "recipient_changes": TableRetentionRule(),
     # The person index, which expires its own entries

@@ -125,6 +125,7 @@ from comity.node.intents.execution.inspection_results import remember_failed_sta
 from comity.node.intents.execution.list_indexes import require_list_within_limit
 from comity.node.intents.execution.list_uses import check_suspect_inputs, track_new_versions
 from comity.node.intents.execution.missed_list_updates import note_failed_list_sources, note_refused_lists
+from comity.node.intents.execution.person_indexing import build_person_terms
 from comity.node.intents.execution.reads import list_unknown_records
 from comity.node.intents.execution.relation_builds import remember_build
 from comity.node.intents.execution.stop_list import note_refused_outputs, note_stopped_step
@@ -431,6 +432,9 @@ async def start_output(at: NodeContextParam, body: StartRequest) -> Response:
             warnings=warnings,
             refused_if_retained=refused_if_retained,
             refused_outputs=refusals.causes,
+            people=build_person_terms(
+                at.core, at.dependencies.home, intent, resolve_asset_id(at.core, request.asset)
+            ),
         )
 
     since = at.compute_first_sent_time()

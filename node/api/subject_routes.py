@@ -1,4 +1,4 @@
-"""The API routes that store and list the data subject indexes of versions, and report changes to opt-out lists.
+"""The API routes that store and list data subject indexes, fill the person index, and report changes to opt-out lists.
 
 The node never sees a person's identifier: the pipeline integration hashes the identifiers, and
 `comity why --subject` does the search.
@@ -18,6 +18,7 @@ from comity.node.api.context import (
     create_role_routes,
 )
 from comity.node.client.list_loss_schemas import ListConfirmationRequest, ListExemption, ListLoss
+from comity.node.client.person_index_schemas import PersonIndexRequest, PersonIndexResponse
 from comity.node.client.problems import RequestRefusedError, parse_hex_id
 from comity.node.client.subject_index_schemas import (
     IndexedPage,
@@ -28,13 +29,14 @@ from comity.node.client.subject_index_schemas import (
 )
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.filter_lists import is_filter_list
-from comity.node.intents.execution import list_uses
+from comity.node.intents.execution import list_uses, person_indexing
 from comity.node.intents.execution.first_deliveries import exempt_export
 from comity.node.intents.execution.list_indexes import list_compared_indexes
 from comity.node.intents.execution.withdrawal_periods import list_index_salts
 from comity.node.node_dir import data_keys, subject_indexes
 from comity.node.views.indexed_versions import list_indexed_versions_page
 from comity.protocol.bodies.execution import Start
+from comity.protocol.errors import StoreError
 from comity.protocol.serialization.verified import VerifiedRecord
 
 routes = create_role_routes("bridge")
@@ -72,6 +74,20 @@ async def upload_subject_index_part(at: NodeContextParam, body: IndexPartRequest
         digest = parse_hex_id(body.digest, "digest")
         await trio.to_thread.run_sync(subject_indexes.cache_index_comparisons, home, digest, others)
     return build_json_response(IndexPartResponse(complete))
+
+
+@routes.post("/person-indexes", PersonIndexResponse)
+async def upload_person_index_part(at: NodeContextParam, body: PersonIndexRequest) -> Response:
+    """Upload part of the hashed IDs of the people in a recorded version of an export or a shared asset."""
+    _, version = await at.service.call(person_indexing.find_own_version, at.core, body.actuation)
+    await at.authorize_request(version.body.intent)
+    home = at.dependencies.home
+    plan = await at.service.call(person_indexing.plan_index, at.core, home, body)
+    try:
+        complete = await trio.to_thread.run_sync(person_indexing.save_index_part, home, plan, body)
+    except StoreError as exc:
+        raise RequestRefusedError("node_fault", str(exc), 500) from exc
+    return build_json_response(PersonIndexResponse(complete))
 
 
 @reader_routes.get("/indexed-versions", IndexedPage)

@@ -79,6 +79,7 @@ def iter_policy_files(records: Iterable[StoredRecord]) -> Iterator[tuple[str, by
                 newer = {
                     "column_classes": value["assets"],
                     "declared_recipient": value["assets"],
+                    "subject": value["assets"],
                     "each_version": value["releases"],
                     "approvers": value["releases"],
                     "cutoffs": columns,

@@ -9,6 +9,7 @@ import hashlib
 from dataclasses import dataclass, field, replace
 from typing import Final
 
+from comity.node.client.person_index_schemas import PersonTerms
 from comity.protocol.decision_inputs.masked_columns import MaskedColumn, UpstreamMasking
 
 VALUES_BYTES_MAX: Final = 512 * 1_048_576
@@ -75,6 +76,8 @@ class PermitValues:
     """Warnings about inputs whose pseudonyms may not match in a join, and opt-out lists that have lost entries."""
     refused_if_retained: dict[str, dict[str, str]] = field(default_factory=dict[str, dict[str, str]])
     """Always empty in responses. The step copies it from its `StartResponse`."""
+    people: dict[str, PersonTerms] = field(default_factory=dict[str, PersonTerms])
+    """The outputs to index by person, keyed by ID. Always empty in responses, and copied like `refused_if_retained`."""
 
     def for_output(self, asset: str) -> PermitValues:
         """Return a copy of a step's pseudonym keys and filter lists, for use with one of the step's outputs.

@@ -10,6 +10,11 @@ from typing import Final, Literal, TypeAlias
 
 ColumnProblem: TypeAlias = Literal["column_missing", "pseudonymized", "invalid_ids", "too_many"]
 """Why a step couldn't index a column."""
+Spelling: TypeAlias = Literal["normalized", "upper", "mixed"]
+"""Whether all of a column's canonical IDs equal their normalized spelling, or all equal it in ASCII uppercase.
+
+A pseudonym is computed from the canonical ID, so it can't be reproduced from a match in a `mixed` column.
+"""
 IndexProblem: TypeAlias = (
     ColumnProblem
     | Literal[
@@ -56,6 +61,7 @@ class UploadedColumn:
     people: int = 0
     """The number of hashes."""
     problem: ColumnProblem | None = None
+    spelling: Spelling = "mixed"
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,6 +20,7 @@ from comity.node.client.evidence_schemas import StepMeasurement as StepMeasureme
 from comity.node.client.export_schemas import ExportTerms, UpstreamAllowance
 from comity.node.client.key_transport import Recipient
 from comity.node.client.permit_values import PermitValues
+from comity.node.client.person_index_schemas import PersonTerms
 from comity.node.client.problems import RequestRefusedError, parse_hex_id
 from comity.node.client.reason_schemas import CodedReason as CodedReason  # noqa: PLC0414
 from comity.node.client.reason_schemas import GovernanceSummary as GovernanceSummary  # noqa: PLC0414
@@ -643,6 +644,8 @@ class StartResponse:
     """With `can_stop_outputs`, the outputs that must not be written because of their inputs or lists, keyed by ID. If
     no other output would remain, the node refuses the start instead.
     """
+    people: PersonTerms | None = None
+    """How to index the output by person, if it is exported or shared."""
 
 
 @dataclass(frozen=True, slots=True)

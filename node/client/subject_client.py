@@ -21,6 +21,7 @@ from comity.libraries.data_subjects.subject_index import SubjectSet, build_subje
 from comity.node.client.list_loss_schemas import ListConfirmationRequest, ListExemption, ListLoss
 from comity.node.client.node_client import NodeClient, _decode_response
 from comity.node.client.permit_values import VALUES_BYTES_MAX, PermitValues, PermitValuesRequest
+from comity.node.client.person_index_schemas import PersonIndexRequest, PersonIndexResponse, UploadedColumn
 from comity.node.client.subject_index_schemas import (
     IndexedPage,
     IndexedVersion,
@@ -55,6 +56,19 @@ def upload_subject_index(
         if client._post("/v1/subject-indexes", part, IndexPartResponse).complete:
             break
     return digest
+
+
+def upload_person_index(
+    client: NodeClient, actuation: str, rows: int, columns: list[UploadedColumn], hashes: bytes
+) -> None:
+    """Upload the hashed IDs of the people in a recorded version.
+
+    Raises:
+        NodeError: if the node doesn't index the version.
+    """
+    for offset in range(0, len(hashes) or 1, CHUNK_BYTES):
+        part = PersonIndexRequest(actuation, rows, columns, offset, hashes[offset : offset + CHUNK_BYTES])
+        client._post("/v1/person-indexes", part, PersonIndexResponse)
 
 
 def fetch_list_losses(client: NodeClient) -> list[ListLoss]:

@@ -175,6 +175,7 @@ def _list_entry_columns(entry: AssetEntry) -> dict[str, list[str]]:
         setting: getattr(entry, setting) or () for setting in (*_OTHER_SETTINGS, *_PROTECTIVE_SETTINGS)
     }
     settings["rows_by"] = [entry.rows_by]
+    settings["subject"] = [entry.subject]
     settings["columns"] = [column if isinstance(column, str) else column.name for column in entry.columns]
     settings["column_classes"] = [name for names in entry.column_classes.values() for name in names]
     if (group := entry.min_group) is not None:

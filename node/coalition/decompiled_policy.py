@@ -195,6 +195,7 @@ def _format_entry_keys(entry: _Entry, previous: Mapping[str, Any]) -> list[str]:
         lines += _format_pairs({"unbound": rule.unbound})
     keys: dict[str, Any] = {
         **entry.list_settings,
+        "subject": rule.subject,
         "rows_by": rule.rows_by,
         "declared_recipient": rule.declared_recipient,
         "columns": {unescape_column_name(column.name): column.column_class for column in rule.columns},

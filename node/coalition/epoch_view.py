@@ -307,6 +307,7 @@ def _summarize_asset_entry(rule: AssetRule) -> JsonObject:
         "unbound": rule.get_unhashed_read_access(),
         "columns": _summarize_column_classes(rule.columns),
         "column_classes": _summarize_column_classes(rule.column_classes),
+        **({"subject": rule.subject} if rule.subject else {}),
         **({"declared_recipient": rule.declared_recipient} if rule.declared_recipient else {}),
     } | ({"export": _summarize_export(rule.export)} if rule.export is not None else {})
 

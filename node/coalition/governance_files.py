@@ -238,6 +238,7 @@ def read_policy(path: Path, texts: Mapping[Path, str] | None = None) -> PolicySo
             data_class=e.data_class,
             columns=e.list_classified_columns(),
             rows_by=e.rows_by,
+            subject=e.subject,
             declared_recipient=e.declared_recipient.strip(),
             unbound=e.unbound is True,
             bound=e.unbound is False,

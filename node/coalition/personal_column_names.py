@@ -175,6 +175,19 @@ def is_person_table(table: str) -> bool:
     return bool(words and _PERSON_TABLE_NAME.fullmatch(words[-1]))
 
 
+def guess_subject_column(table: str, columns: Iterable[str]) -> str:
+    """Return the first column that seems to identify the person in each row, such as `customer_id`, or `""`."""
+    for column in columns:
+        match _split_into_words(column):
+            case [*_, role, "id" | "key" | "no" | "number"] if _PERSON_TABLE_NAME.fullmatch(role):
+                return column
+            case ["id"] if is_person_table(table):
+                return column
+            case _:
+                continue
+    return ""
+
+
 def detect_table_pii_kind(table: str) -> str:
     """Return the kind of PII that a table is named after, as `stg_phone_numbers` is, or `""`."""
     words = _split_table_subject(table)

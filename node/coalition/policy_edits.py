@@ -71,6 +71,9 @@ class PolicyEditor:
         """Set an asset's data class, first creating an entry for just that asset if there is none."""
         self._set_entry_value(self._ensure_exact_entry(asset), "data_class", quote_toml_string(data_class))
 
+    def set_subject(self, asset: str, column: str) -> None:
+        self._set_entry_value(self._ensure_exact_entry(asset), "subject", quote_toml_string(column))
+
     def add_column_decisions(self, asset: str, columns_by_key: Mapping[str, Sequence[str]]) -> None:
         """Add columns to settings such as `keep` and `withhold` in an asset's own policy entry.
 

@@ -114,6 +114,9 @@ class AssetEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         declared_recipient: Who receives this export, such as `"Mailer Inc. (newsletter)"`. The web UI and audit reports
             show it as the policy's claim, and it doesn't affect any decision. Only a policy that isn't shared with
             partners can set it.
+        subject: The column that identifies the person in each row of an export or a shared asset, such as
+            `"customer_id"`. `comity why --subject` searches its original values, even if it is withheld or
+            pseudonymized. The columns that a list filters are searched without this setting.
         rows_by: The column to group rows by when a `min_group_rows` obligation doesn't specify a column.
         unbound: Who may read versions that have no content hash: all members (`true`) or no one (`false`). By default,
             only the organization that wrote a version may read it. Setting this to `true` also allows `digest=False` in
@@ -159,6 +162,7 @@ class AssetEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     harmless: tuple[str, ...] = ()
     own_writes: tuple[str, ...] = ()
     declared_recipient: ShortText = ""
+    subject: ShortText = ""
     rows_by: ShortText = ""
     unbound: bool | None = None
     columns: dict[_Column, Code] | tuple[_ColumnEntry, ...] = ()
@@ -368,6 +372,7 @@ EXPECTED_VALUE_HINTS: Final = {
     "sealed": 'a list of data classes such as ["health"], placed before the first table header',
     "sentences": "a table that maps each rule's @id to a sentence of at most 255 characters",
     "declared_recipient": 'one line of at most 255 characters, such as "Mailer Inc."',
+    "subject": "a column name of at most 255 characters",
     "rows_by": "a column name of at most 255 characters",
     "rules": "the path to a Cedar file, relative to this file",
     "unbound": "true or false",

@@ -66,6 +66,7 @@ PEERS_MAX: Final = 256
 SHARES_BYTES_MAX: Final = 10**15
 """One petabyte, which exceeds any node's disk and can still be represented exactly as a JSON number."""
 WITHHELD_DAYS_MAX: Final = 3_650
+PEOPLE_DAYS_MAX: Final = 36_525
 SESSION_HOURS_MAX: Final = 30 * 24
 PATH_BYTES_MAX: Final = 1_024
 NAMES_MAX: Final = 32
@@ -388,6 +389,16 @@ class Config:
         ),
         _ExampleValue(30),
     ] = 30
+    people_days: Annotated[
+        int,
+        msgspec.Meta(ge=1, le=PEOPLE_DAYS_MAX),
+        TomlFormat(f"an integer from 1 to {PEOPLE_DAYS_MAX}"),
+        (
+            "The number of days after a person's last version of an export or a shared asset for which"
+            " `comity why --subject` can find them in it. The default is six years."
+        ),
+        _ExampleValue(2_192),
+    ] = 2_192
     production_targets: Annotated[
         tuple[str, ...],
         TomlFormat("a list of dbt target names", _parse_strings),

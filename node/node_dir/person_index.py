@@ -20,7 +20,7 @@ from comity.libraries.data_subjects.person_hashes import (
     encode_hashes,
     intersect_hashes,
 )
-from comity.node.client.person_index_schemas import IndexProblem
+from comity.node.client.person_index_schemas import IndexProblem, Spelling
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.private_files import OWNER_ONLY
 from comity.protocol.errors import StoreError
@@ -43,6 +43,7 @@ CREATE TABLE IF NOT EXISTS person_columns (
     people INTEGER NOT NULL,
     problem TEXT,
     person_set INTEGER,
+    spelling TEXT NOT NULL,
     PRIMARY KEY (record, name, kind)
 ) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS person_sets (
@@ -86,6 +87,7 @@ class IndexedColumn:
     people: int = 0
     problem: IndexProblem | None = None
     person_set: int | None = None
+    spelling: Spelling = "mixed"
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,19 +112,22 @@ def open_person_index(home: NodeDirectory, *, for_writing: bool = False) -> Gene
         if for_writing and not path.exists():
             path.touch(OWNER_ONLY)
         location = path if path.exists() else ":memory:"
-        with closing(sqlite3.connect(location, LOCK_TIMEOUT_S, isolation_level=None)) as database:
+        with closing(sqlite3.connect(location, timeout=LOCK_TIMEOUT_S, isolation_level=None)) as database:
             database.executescript(_TABLES)
             database.execute("BEGIN IMMEDIATE" if for_writing else "BEGIN")
             yield database
             database.execute("COMMIT")
     except (OSError, sqlite3.Error) as exc:
-        raise StoreError(f"Error in the person index {path}: {exc}") from exc
+        advice = (
+            "If the file is damaged, move it away. The versions that it indexed then count as not searched."
+        )
+        raise StoreError(f"Error in the person index {path}: {exc}. {advice}") from exc
 
 
 def read_columns(database: sqlite3.Connection, record: bytes) -> list[IndexedColumn]:
     rows = database.execute(
         "SELECT name, kind, salt, key_check, people, CASE WHEN is_expired THEN 'expired' ELSE problem END,"
-        " person_set FROM person_columns LEFT JOIN person_sets ON id = person_set WHERE record = ?",
+        " person_set, spelling FROM person_columns LEFT JOIN person_sets ON id = person_set WHERE record = ?",
         (record,),
     )
     return [IndexedColumn(*row) for row in rows]
@@ -165,8 +170,8 @@ def save_version(
                 person_set,
             )
             database.executemany(
-                "INSERT INTO person_columns VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
-                [(record, *row) for record in version.records],
+                "INSERT INTO person_columns VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)",
+                [(record, *row, column.spelling) for record in version.records],
             )
 
 

@@ -152,7 +152,7 @@ def _iter_columns(
             yield record, column, members
 
 
-def compare_with_list(  # noqa: PLR0913
+def compare_with_list(
     home: NodeDirectory,
     records: Collection[bytes],
     list_id: str,

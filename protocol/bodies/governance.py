@@ -193,6 +193,7 @@ class Export(CanonicalStruct, frozen=True):
         replaced_classes: like `replaced`, but for all columns of the given classes.
         lifts: the IDs of the restricting rules that are waived for the columns in those four fields.
         withheld: columns that someone deliberately left off the allowlist. Voters never read this field.
+        subject: the column with the IDs of the people in an export or a shared asset. Voters never read this field.
     """
 
     any_column: bool
@@ -235,6 +236,7 @@ class AssetRule(CanonicalStruct, frozen=True):
     column_classes: _ColumnClasses = ()
     export: Export | None = None
     declared_recipient: ShortText = ""
+    subject: ShortText = ""
 
     def list_column_classes(self) -> tuple[ColumnClass, ...]:
         """Return all of this entry's column class assignments, from both `columns` and `column_classes`."""

@@ -164,6 +164,15 @@ def find_needed_columns(names: Sequence[str], permitted: PermittedOutput) -> set
     return needed
 
 
+def find_subject_column(names: Sequence[str], permitted: PermittedOutput) -> str:
+    """Return the column by which an output's entry has it indexed, or `""` unless the table has exactly one such."""
+    terms = permitted.values.people.get(permitted.asset) if permitted.values is not None else None
+    if terms is None or not terms.subject:
+        return ""
+    matches = [name for name in names if fold_case(name) == fold_case(terms.subject)]
+    return matches[0] if len(matches) == 1 else ""
+
+
 def find_filter_columns(names: Collection[str], permitted: PermittedOutput) -> list[str]:
     """Return the columns in `names` that the permit uses to filter out rows."""
     filter_columns: list[str] = []

@@ -21,6 +21,7 @@ from typing import Any, Final
 
 import numpy as np
 
+from comity.libraries.data_subjects.person_hashes import PERSON_HASH_BYTES
 from comity.libraries.data_subjects.subject_index import (
     LIST_HASH_BYTES,
     canonicalize_subject,
@@ -45,6 +46,7 @@ from comity.protocol.decision_inputs.value_obligations import (
     ROW_FILTERS,
     SHARED,
     WITHOUT_FLAGGED,
+    WITHOUT_LISTED,
     ColumnObligation,
 )
 from comity.steps.enforcement.column_names import fold_case, plan_column_obligations
@@ -67,6 +69,8 @@ from comity.steps.tables.pandas_types import decode_dictionary
 from comity.steps.tables.subjects import ROUNDED_IDS_PROBLEM, has_rounded_ids
 
 PSEUDONYM_BYTES: Final = 16
+SEVERAL_IDS: Final = "[ ;,|/(<*]"
+"""Matches in a cell that may have an ID next to a note or another ID."""
 _PSEUDONYM: Final = re.compile(r"p_[0-9a-f]{32}")
 _DATE: Final = re.compile(r"([0-9]{4})(?:-(0[1-9]|1[0-2])(?:-[0-3][0-9](?:[T ].*)?)?)?")
 _ZONED_TIMESTAMP: Final = re.compile(r"[0-9-]{10}[T ][0-9:.]+[+-][0-9:]+")
@@ -109,11 +113,12 @@ class BatchMasker:
         )
         self.conditions = [obligation for obligation in self.changes if obligation.code in ROW_FILTERS]
         self._values = (permitted.values or PermitValues()).for_output(permitted.asset)
-        on_mismatch = choose_mismatch_response(permitted)
+        self._on_mismatch: MismatchResponse = choose_mismatch_response(permitted)
         self._row_filters = {
-            obligation: build_row_filter(obligation, self._values, on_mismatch)
+            obligation: build_row_filter(obligation, self._values, self._on_mismatch)
             for obligation in self.conditions
         }
+        self._hash_columns: dict[ColumnObligation, str] = {}
         self._removed_row_counts = Counter[tuple[str, str]]()
 
     @property
@@ -124,12 +129,23 @@ class BatchMasker:
             if rows
         ]
 
+    def append_id_hashes(self, obligation: ColumnObligation, name: str) -> None:
+        """Have a list filter append its hashes to each batch, as a column like the result of `hash_id_column`."""
+        self._hash_columns[obligation] = name
+        self._row_filters[obligation] = build_row_filter(
+            obligation, self._values, self._on_mismatch, with_hashes=True
+        )
+
     @redact_errors
     def __call__(self, table: Table) -> Table:
         """Filter a batch's rows and then replace its values, so that the filters see the original values."""
         for obligation, row_filter in self._row_filters.items():
             rows_before = table.num_rows
-            table = table.filter(_map_distinct_values(_get_column(table, obligation), obligation, row_filter))
+            is_kept = _map_distinct_values(_get_column(table, obligation), obligation, row_filter)
+            if obligation in self._hash_columns:
+                table = table.append_column(self._hash_columns[obligation], is_kept.field("ids"))
+                is_kept = is_kept.field("is_kept")
+            table = table.filter(is_kept)
             self._removed_row_counts[obligation.code, obligation.column] += rows_before - table.num_rows
         for group in self._groups:
             # A file that quotes every cell writes a missing value as `""`, which must not form a group.
@@ -176,6 +192,42 @@ def normalize_person_ids(distinct: Any, column: str) -> Any:
     """
     texts = _canonicalize_values(distinct, ColumnObligation(MIN_GROUP_ROWS, column))
     return pa.array([normalize_spelling((text or b"").decode()) or None for text in texts], pa.string())
+
+
+def hash_id_column(column: Any, name: str, key: bytes) -> Any:
+    """Return a struct for each ID: as `written`, as `spelled` once normalized, its `hash`, and `is_pseudonym`.
+
+    Raises:
+        `UnwritableError`: if a value isn't a valid ID.
+    """
+    obligation = ColumnObligation(WITHOUT_LISTED, name)
+
+    def hash_distinct(distinct: Any) -> Any:
+        texts = _canonicalize_values(distinct, obligation)
+        plain = texts if pa.types.is_integer(distinct.type) else _normalize_spellings(texts)
+        hashes = _compute_hmacs(plain, key, LIST_HASH_BYTES)
+        return _build_id_structs(_to_strings(texts), _to_strings(plain), hashes, _flag_pseudonyms(texts))
+
+    return _map_distinct_values(column, obligation, hash_distinct)
+
+
+def _build_id_structs(written: Any, spelled: Any, hashes: bytes, is_pseudonym: Any) -> Any:
+    prefixes = np.frombuffer(hashes, "<u8")[:: LIST_HASH_BYTES // PERSON_HASH_BYTES]
+    fields = {
+        "written": written,
+        "spelled": spelled,
+        "hash": pa.array(prefixes),
+        "is_pseudonym": is_pseudonym,
+    }
+    return pa.StructArray.from_arrays(list(fields.values()), list(fields))
+
+
+def _normalize_spellings(texts: Sequence[bytes | None]) -> list[bytes | None]:
+    return [text and normalize_spelling(text.decode()).encode() for text in texts]
+
+
+def _to_strings(texts: Sequence[bytes | None]) -> Any:
+    return pa.array(texts, pa.large_string()).fill_null("")
 
 
 def _replace_column(table: Table, name: str, column: Any) -> Table:
@@ -547,7 +599,11 @@ def _round_down(value: Any, obligation: ColumnObligation) -> object:
 
 
 def build_row_filter(
-    obligation: ColumnObligation, values: PermitValues, on_mismatch: MismatchResponse = "fail"
+    obligation: ColumnObligation,
+    values: PermitValues,
+    on_mismatch: MismatchResponse = "fail",
+    *,
+    with_hashes: bool = False,
 ) -> Callable[[Any], Any]:
     """Build the function that applies a row filter: it takes a column's values and returns which rows to keep.
 
@@ -562,6 +618,8 @@ def build_row_filter(
 
     The returned function raises `UnwritableError` if an AI agent wrote the IDs. It also does so if the list and the
     column can't be compared, because only one of them is pseudonymized or because they use different pseudonym keys.
+
+    With `with_hashes`, a list filter returns structs, which have the result in `is_kept` and the hashes in `ids`.
 
     Raises:
         `UnwritableError`: with the cause `obligation_unmet` if the list is unavailable, or `obligation_column_invalid`
@@ -580,9 +638,11 @@ def build_row_filter(
     entries = _sort_hashes(value_list.hashes)
     spellings = b"" if keeps_listed else _sort_hashes(value_list.spellings)
 
-    def is_listed(texts: Sequence[bytes | None]) -> Any:
-        hashes = _compute_hmacs(texts, value_list.key, LIST_HASH_BYTES)
+    def search_list(hashes: bytes) -> Any:
         return _search_hashes(entries, hashes) | _search_hashes(spellings, hashes)
+
+    def is_listed(texts: Sequence[bytes | None]) -> Any:
+        return search_list(_compute_hmacs(texts, value_list.key, LIST_HASH_BYTES))
 
     def compute_keep_mask(distinct: Any) -> Any:
         texts = _canonicalize_values(distinct, obligation)
@@ -601,18 +661,31 @@ def build_row_filter(
             already_met = pa.repeat(value=False, size=len(texts))
         if any(texts):
             _require_not_chosen_by_agent(obligation, values)
-        listed = is_listed(texts)
-        written = pa.array(texts, pa.large_string()).fill_null("")
-        ids = written
-        if not keeps_listed and not pa.types.is_integer(distinct.type):
-            plain = [text and normalize_spelling(text.decode()).encode() for text in texts]
+        hashes = _compute_hmacs(texts, value_list.key, LIST_HASH_BYTES)
+        listed = search_list(hashes)
+        written = _to_strings(texts)
+
+        # An opt-out list and the person index also match the normalized spellings.
+        spelled = written
+        has_spellings = not pa.types.is_integer(distinct.type)
+        if has_spellings and (with_hashes or not keeps_listed):
+            plain = _normalize_spellings(texts)
             if plain != texts:
-                listed |= is_listed(plain)
-                ids = pa.array(plain, pa.large_string()).fill_null("")
+                hashes = _compute_hmacs(plain, value_list.key, LIST_HASH_BYTES)
+                spelled = _to_strings(plain)
+        ids = written if keeps_listed else spelled
+        if has_spellings and not keeps_listed:
+            if spelled is not written:
+                listed |= search_list(hashes)
             listed |= _flag_cells_with_listed_ids(ids, is_listed)
+
         mismatched = flag_mismatched_ids(written, ids, listed, is_listed, value_list, obligation, on_mismatch)
         is_allowed = listed if keeps_listed else ~(listed | mismatched)
-        return pc.or_(already_met, pc.and_(pc.not_equal(ids, ""), pa.array(is_allowed)))
+        is_kept = pc.or_(already_met, pc.and_(pc.not_equal(ids, ""), pa.array(is_allowed)))
+        if not with_hashes:
+            return is_kept
+        hashed = _build_id_structs(written, spelled, hashes, is_hashed)
+        return pa.StructArray.from_arrays([is_kept, hashed], ["is_kept", "ids"])
 
     return compute_keep_mask
 
@@ -621,7 +694,7 @@ def _flag_cells_with_listed_ids(cells: Any, is_listed: Callable[[list[bytes]], A
     """Return a NumPy mask of the cells that have a listed ID next to a note or another ID."""
     positions: list[int] = []
     parts: list[bytes] = []
-    for position in pc.indices_nonzero(pc.match_substring_regex(cells, "[ ;,|/(<*]")).to_pylist():
+    for position in pc.indices_nonzero(pc.match_substring_regex(cells, SEVERAL_IDS)).to_pylist():
         for part in list_contained_ids(cells[position].as_py()):
             positions.append(position)
             parts.append(part.encode())

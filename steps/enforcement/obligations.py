@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Collection, Iterable, Sequence
-from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Final
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from comity.node.client import CodedReason, PermittedOutput, WithheldData
 from comity.protocol.decision_inputs.setting_names import get_setting_name
@@ -25,6 +25,7 @@ from comity.protocol.errors import DecodeError
 from comity.steps.tables.formats import UnwritableError, as_sentence, build_unwritable_error
 
 if TYPE_CHECKING:
+    from comity.node.client.person_index_schemas import UploadedColumn
     from comity.steps.tables.arrow import Table
 
 NOT_ENFORCEABLE: Final = "restriction_not_enforceable"
@@ -47,6 +48,14 @@ _PERSON_COLUMN_PREFIX: Final = f"comity_{secrets.token_hex(8)}"
 """The prefix of the temporary columns that identify people during counting. It is random, so no table uses it."""
 
 
+class CollectedPeople(Protocol):
+    """The result of a `PersonCollector`, whose module imports the table libraries."""
+
+    rows: int
+
+    def build_upload(self) -> tuple[list[UploadedColumn], bytes]: ...
+
+
 @dataclass(frozen=True, slots=True)
 class RestrictedTable:
     """The part of a table that may be written, with a report of the columns and rows that were removed.
@@ -57,6 +66,7 @@ class RestrictedTable:
         value: the restricted table converted back to the input's Python type, if the caller requested that. If nothing
             had to change, this is the input object itself.
         columns_emptied: the withheld columns that are written as nulls to match an IO manager's existing table.
+        people: the people in the rows, for the person index. They are complete after the last batch has been read.
     """
 
     table: Table
@@ -64,6 +74,7 @@ class RestrictedTable:
     withheld: Sequence[WithheldData]
     value: Any = None
     columns_emptied: tuple[str, ...] = ()
+    people: CollectedPeople | None = field(default=None, compare=False)
 
     @property
     def rows_withheld(self) -> int:

@@ -11,6 +11,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from itertools import chain
 from typing import Any, Final, cast
@@ -22,6 +23,7 @@ from comity.steps.enforcement import original_types
 from comity.steps.enforcement.column_names import (
     find_needed_columns,
     find_replaced_columns,
+    find_subject_column,
     require_count_columns,
     require_unambiguous_names,
     resolve_count_obligations,
@@ -49,6 +51,7 @@ from comity.steps.enforcement.obligations import (
     needs_pii_scan,
 )
 from comity.steps.enforcement.obligations import RestrictedTable as RestrictedTable  # noqa: PLC0414
+from comity.steps.enforcement.person_ids import PersonCollector
 from comity.steps.tables.arrow import (
     Table,
     convert_to_arrow,
@@ -63,7 +66,7 @@ from comity.steps.tables.arrow import (
 from comity.steps.tables.batches import BatchedTable, get_batch_source, read_first_batches, resume_batches
 from comity.steps.tables.category_order import list_ordered_leaves
 from comity.steps.tables.duckdb_types import read_type_markers
-from comity.steps.tables.formats import build_unwritable_error
+from comity.steps.tables.formats import UnwritableError, build_unwritable_error
 from comity.steps.tables.frame_layout import flatten_frame, read_layout, with_layout
 from comity.steps.tables.leaves import list_leaf_types, map_leaves
 from comity.steps.tables.pandas_types import STRING_TYPES, decode_dictionary, strip_sensitive_metadata
@@ -131,20 +134,23 @@ def restrict_table(
         # Ordered categories and index labels depend on all rows, and a reader can be consumed only once.
         return _restrict_whole_table(pa.concat_tables(chain(first, rest)), permitted)
     require_count_columns(first[0].column_names, obligations)
+    names = first[0].column_names
     if not needs_group_sizes:
-        return _restrict_in_one_pass(resume_batches(first, rest), permitted, masker, obligations)
+        people = PersonCollector(permitted, masker, names)
+        return _restrict_in_one_pass(resume_batches(first, rest), permitted, people, obligations)
     del first, rest
     # The report lists the rows removed by filters, then by minimum group sizes. It is based on this first pass only.
     columns_to_count = sorted(group_columns | {condition.column for condition in masker.conditions})
     groups = count_groups(map(masker, source.read(columns_to_count)), obligations)
     withheld = (*masker.withheld, *groups.withheld)
-    return _restrict_in_batches(map(masker, source.read(None)), permitted, groups, withheld)
+    people = PersonCollector(permitted, masker, names)
+    return _restrict_in_batches(map(people.mask, source.read(None)), permitted, groups, withheld, people)
 
 
 def _restrict_in_one_pass(
     tables: Iterable[Table],
     permitted: PermittedOutput,
-    masker: BatchMasker,
+    people: PersonCollector,
     obligations: Sequence[CountObligation],
 ) -> RestrictedTable:
     """Apply a permit without a minimum group size lazily, counting the removed rows as the batches are read."""
@@ -152,13 +158,13 @@ def _restrict_in_one_pass(
     withheld: list[WithheldData] = []
 
     def iter_masked_batches() -> Iterator[Table]:
-        for table in map(masker, tables):
+        for table in map(people.mask, tables):
             groups.add_batch(table)
             yield table
         groups.select_allowed_groups()
-        withheld.extend((*masker.withheld, *groups.withheld))
+        withheld.extend((*people.masker.withheld, *groups.withheld))
 
-    return _restrict_in_batches(iter_masked_batches(), permitted, groups, withheld)
+    return _restrict_in_batches(iter_masked_batches(), permitted, groups, withheld, people)
 
 
 @redact_errors
@@ -183,22 +189,27 @@ def _restrict_whole_table(value: object, permitted: PermittedOutput) -> Restrict
         # Drop withheld columns first, so that a withheld column that Arrow can't convert doesn't cause a refusal.
         frame: Any = value
         needed_columns = find_needed_columns(names, permitted)
+        if subject := find_subject_column(names, permitted):
+            with suppress(UnwritableError):
+                convert_to_arrow(frame[[subject]])
+                needed_columns.add(subject)
         dropped = [name for name in names if name not in needed_columns]
         value = frame.drop(columns=dropped)
     table = with_layout(convert_to_arrow(value), layout)
     obligations = resolve_count_obligations(table.column_names, permitted)
     require_count_columns(table.column_names, obligations)
     masker = BatchMasker(permitted, [*table.column_names, *dropped], obligations)
-    table = masker(table)
+    people = PersonCollector(permitted, masker, [*table.column_names, *dropped])
+    table = people.mask(table)
     groups = count_groups([table], obligations)
-    table, removed = _select_permitted_columns(
-        groups.drop_person_columns(groups.filter_rows(table)), permitted, dropped=dropped
-    )
+    table = people.collect(groups.drop_person_columns(groups.filter_rows(table)))
+    table, removed = _select_permitted_columns(table, permitted, dropped=dropped)
     validate_column_names(table.column_names)
     search = ExportPiiScanner(table.column_names, permitted)
     search.add_batch(table)
     search.require_no_pii()
-    return RestrictedTable(table, tuple(sorted(dropped + removed)), (*masker.withheld, *groups.withheld))
+    withheld = (*masker.withheld, *groups.withheld)
+    return RestrictedTable(table, tuple(sorted(dropped + removed)), withheld, people=people)
 
 
 @redact_errors
@@ -249,6 +260,7 @@ def _restrict_in_batches(
     permitted: PermittedOutput,
     groups: GroupSizeFilter,
     withheld: Sequence[WithheldData],
+    people: PersonCollector,
 ) -> RestrictedTable:
     """Apply a permit to a table's batches lazily, given the group sizes from an earlier pass over the table.
 
@@ -260,7 +272,8 @@ def _restrict_in_batches(
     """
     rest = iter(tables)
     head = next(rest)
-    example, removed = _select_permitted_columns(groups.drop_person_columns(head.slice(0, 0)), permitted)
+    example = people.collect(groups.drop_person_columns(head.slice(0, 0)))
+    example, removed = _select_permitted_columns(example, permitted)
     validate_column_names(example.column_names)
 
     def iter_permitted_batches() -> Iterator[Table]:
@@ -270,7 +283,7 @@ def _restrict_in_batches(
             filtered_batch = groups.filter_rows(table)
             recount.add_batch(filtered_batch)
             filtered_batch, _ = _select_permitted_columns(
-                groups.drop_person_columns(filtered_batch), permitted
+                people.collect(groups.drop_person_columns(filtered_batch)), permitted
             )
             search.add_batch(filtered_batch)
             if not search.has_certain_findings:
@@ -286,7 +299,10 @@ def _restrict_in_batches(
             )
 
     return RestrictedTable(
-        BatchedTable(example.schema, iter_permitted_batches()), tuple(sorted(removed)), withheld
+        BatchedTable(example.schema, iter_permitted_batches()),
+        tuple(sorted(removed)),
+        withheld,
+        people=people,
     )
 
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from comity.node.client import PermittedOutput
-from comity.steps.enforcement.column_names import find_needed_columns
+from comity.steps.enforcement.column_names import find_needed_columns, find_subject_column
 from comity.steps.enforcement.export_checks import format_column_names
 from comity.steps.export.source import ColumnReader, Source
 from comity.steps.python_api.step import log
@@ -57,6 +57,8 @@ def open_source_rows(source: Source, permitted: PermittedOutput, *, is_recorded:
     needed = find_needed_columns(names, permitted)
     _check_unreadable_columns(columns, needed)
     source.require_consistent_pseudonyms(permitted)
+    # An export that can't be indexed is still sent, so this column may be unreadable.
+    needed.add(find_subject_column(names, permitted))
 
     # Without any column, the rows couldn't be counted.
     positions = [position for position in readable if names[position] in needed] or [0]

@@ -7,7 +7,7 @@ in progress.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import groupby, islice
@@ -28,6 +28,7 @@ from comity.node.client import (
 )
 from comity.node.client.key_transport import KeysByHeader
 from comity.node.client.permit_values import PermitValues, compute_pseudonym_key_id
+from comity.node.client.person_index_schemas import PersonTerms
 from comity.node.client.step_schemas import FOLLOWING_STARTS_MAX
 from comity.node.client.stored_data_schemas import InputEvidence
 from comity.protocol.decision_inputs.extracts import ORCHESTRATOR, get_extract_source
@@ -140,10 +141,11 @@ def start_outputs(  # noqa: PLR0913
             values = replace(values or PermitValues(), refused_if_retained=start_response.refused_if_retained)
         for warning in start_response.warnings:
             client.warn(warning)
+        batch_responses = [start_response, *start_response.following]
+        values = _add_person_terms(client, response, values, zip(batches, batch_responses, strict=False))
 
         # 5. Keep the outputs that the node started, which may be only the first few, and unwrap their keys.
         started_count = 0
-        batch_responses = [start_response, *start_response.following]
         for batch, keyring, batch_response in zip(batches, keyrings, batch_responses, strict=False):
             for output, started in zip(batch, [batch_response, *batch_response.also], strict=False):
                 permitted = replace(output, values=values)
@@ -157,6 +159,32 @@ def start_outputs(  # noqa: PLR0913
     if values is not None:
         response = replace(response, outputs=[replace(output, values=values) for output in response.outputs])
     return response, started_outputs
+
+
+def _add_person_terms(
+    client: RetryingClient,
+    response: StepResponse,
+    values: PermitValues | None,
+    started: Iterable[tuple[Sequence[PermittedOutput], StartResponse]],
+) -> PermitValues | None:
+    """Add the terms for indexing assets by person to a step's values, for the assets that have an ID column."""
+    people: dict[str, PersonTerms] = {}
+    for batch, start in started:
+        is_filtered = any(each.code in LIST_FILTERS for output in batch for each in output.obligations)
+        if start.people is not None and (start.people.subject or is_filtered):
+            people[batch[0].asset] = start.people
+    if not people:
+        return values
+    if values is None or not (values.keys or values.lists or values.people):
+        from comity.node.client.subject_client import fetch_permit_values
+
+        # Only the node knows whether an input has masked the ID column, which then can't be indexed.
+        try:
+            earlier = fetch_permit_values(client, response.intent).earlier
+        except NodeError:
+            return values
+        values = replace(values or PermitValues(), earlier=earlier)
+    return replace(values, people=values.people | people)
 
 
 def _build_start_request(

@@ -19,6 +19,7 @@ from comity.node.client import (
     NodeUnreachableError,
     PermittedOutput,
 )
+from comity.node.client.person_index_schemas import INDEX_PROBLEMS
 from comity.node.client.problems import format_clause
 from comity.steps.lifecycle.errors import DENIAL_ERRORS, StepError, WriteRefused, translate_node_error
 from comity.steps.lifecycle.starts import StartedOutput
@@ -153,6 +154,8 @@ def record_and_commit(
             _commit_recorded_versions(storage, versions, on_committed)
         raise
     _commit_recorded_versions(storage, versions, on_committed)
+    for version in versions:
+        _send_person_index(version)
 
 
 def release_versions(storage: Storage[Any, Any], versions: Iterable[NewVersion]) -> None:
@@ -177,6 +180,29 @@ def _send_subject_index(version: NewVersion) -> None:
         except NodeError as exc:
             message = f"The node did not accept the subject index: {exc}"
             version.problem = UnwritableError(CodedReason("subjects_not_indexed", message=message))
+
+
+def _send_person_index(version: NewVersion) -> None:
+    """Upload the hashed IDs of the people in a recorded export or shared version. A failure is only a warning."""
+    people = version.restricted.people if version.restricted is not None else None
+    if people is None or version.state != "promoted":
+        return
+    columns, hashes = people.build_upload()
+    if not columns:
+        return
+    from comity.node.client.subject_client import upload_person_index
+
+    client = version.output.client
+    reasons = [INDEX_PROBLEMS[column.problem] for column in columns if column.problem]
+    try:
+        upload_person_index(client, version.actuation, people.rows, columns, hashes)
+    except NodeError as exc:
+        reasons = [f"the upload of its index failed: {format_clause(exc.message)}"]
+    if reasons:
+        client.warn(
+            f"`comity why --subject` will report this version of {version.slot.describe()} as not searched,"
+            f" because {reasons[0]}."
+        )
 
 
 def _record_batch(storage: Storage[Any, Any], versions: Sequence[NewVersion], elapsed_ms: int) -> int:
@@ -353,3 +379,6 @@ def record_stored_versions(versions: Sequence[NewVersion], elapsed_ms: int) -> N
             version.actuation = recorded.actuation
             version.state = "promoted"
             version.not_shared = response.not_shared
+    # The people in a table of several partitions can't be attributed to any one of them.
+    if len(versions) == 1:
+        _send_person_index(versions[0])

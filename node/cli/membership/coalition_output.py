@@ -296,6 +296,8 @@ def _format_asset_columns(asset: Any) -> str:
     ]
     parts += _format_export_settings(asset["export"]) if "export" in asset else []
     parts.append(_format_column_classes(asset.get("column_classes", ())))
+    if subject := asset.get("subject"):
+        parts.append(f"subject: {quote_if_needed(subject)}")
     if recipient := asset.get("declared_recipient"):
         parts.append(f"declared recipient: {quote_if_needed(recipient)}")
     parts += [f"{name}: {asset[name]}" for name in ("max_age", "max_loss") if name in asset]

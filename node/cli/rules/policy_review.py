@@ -28,7 +28,7 @@ from comity.node.cli.rules.policy_publishing import (
     with_default_coalition,
 )
 from comity.node.cli.rules.policy_review_dbt import find_dbt_project, list_build_problems
-from comity.node.cli.rules.policy_review_filters import list_filter_advice
+from comity.node.cli.rules.policy_review_filters import list_filter_advice, propose_subject
 from comity.node.cli.rules.policy_review_writers import WRITER_REASON_PREFIX, add_direct_writers
 from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.invocation import get_running_command, list_active_coalition_files
@@ -66,6 +66,7 @@ from comity.protocol.decision_inputs.column_classes import filter_listed_columns
 from comity.protocol.errors import ComityError, ConfigError
 from comity.protocol.serialization.name_escaping import AssetName, unescape_asset_names
 from comity.protocol.serialization.text_decoding import decode_text
+from comity.protocol.serialization.toml_values import quote_toml_string
 
 UNDECIDED: Final = "undecided"
 _DECISIONS: Final = ("keep", "withhold", "mask", "keep_personal", "plain")
@@ -129,6 +130,8 @@ class _ExportReview:
     """The lines that explain how to carry over a stricter entry, if the export may have been renamed."""
     filter_advice: tuple[str, ...] = ()
     """The lines that suggest the list filters of other entries."""
+    subject: str = ""
+    """The column that is proposed as the entry's `subject`."""
 
     @property
     def name(self) -> str:
@@ -549,7 +552,11 @@ def _print_other_coalition_reminders(out: Console, undecided: dict[str, list[str
 
 def _build_export_reviews(exports: ExportsResponse, policy: PolicyEditor) -> list[_ExportReview]:
     return [
-        replace(_build_export_review(export, policy), filter_advice=tuple(list_filter_advice(export, policy)))
+        replace(
+            _build_export_review(export, policy),
+            filter_advice=tuple(list_filter_advice(export, policy)),
+            subject=propose_subject(export, policy),
+        )
         for export in exports.exports
         if not _is_only_exposed(export)
     ]
@@ -649,8 +656,14 @@ def _report_undecided_exports(
         raise typer.Exit(NEGATIVE)
 
 
+def _format_subject(review: _ExportReview) -> str:
+    return f"subject = {quote_toml_string(review.subject)}"
+
+
 def _print_export_review(out: Console, review: _ExportReview) -> None:
     out.print("", review.name, *review.rename_advice, *review.filter_advice)
+    if review.subject:
+        out.print(f"Suggested, so that `comity why --subject` can search it: {_format_subject(review)}")
     if review.lacks_entry:
         out.print(
             f"This asset looks like an export ({review.export.sign}), but has no policy entry of its own."
@@ -712,6 +725,16 @@ def _print_stored_data_warnings(out: Console, exports: ExportsResponse) -> None:
             out.print(f"Warning: {message} {warning['advice']}")
 
 
+def _print_missing_subjects(out: Console, reviews: list[_ExportReview]) -> None:
+    """Suggest a `subject` for the exports that have no other decision left, and so aren't reviewed."""
+    for review in reviews:
+        if review.subject and not review.is_undecided and review.export.kind != "unplaced":
+            out.print(
+                f"`comity why --subject` can't search {review.name}. If its rows are about people, add this to its"
+                f" entry: {_format_subject(review)}"
+            )
+
+
 def _print_review_summary(out: Console, reviews: list[_ExportReview], exports: ExportsResponse) -> None:
     _print_stored_data_warnings(out, exports)
     for review in (review for review in reviews if review.export.own_writes):
@@ -719,6 +742,7 @@ def _print_review_summary(out: Console, reviews: list[_ExportReview], exports: E
             f"{review.name} appears to write or upload data directly:"
             f" {format_truncated_list(review.export.own_writes)}."
         )
+    _print_missing_subjects(out, reviews)
     for review in (review for review in reviews if review.is_fully_withheld):
         out.print(
             f"{review.name} will fail, because the policy withholds all of its columns."
@@ -790,6 +814,8 @@ def _review_export(out: Console | None, review: _ExportReview, policy: PolicyEdi
             columns_by_setting[setting].append(column.name)
     if columns_by_setting or (review.lacks_allowlist and review.export.kind != "unlisted"):
         policy.add_column_decisions(review.export.asset, columns_by_setting)
+        if review.subject:
+            policy.set_subject(review.export.asset, review.subject)
 
 
 def _prompt_for_column_decisions(out: Console, review: _ExportReview) -> bool:

@@ -1,12 +1,21 @@
-"""Points out, in `comity policy review`, the list filters that other entries have on one of an export's columns."""
+"""Proposes, in `comity policy review`, an export's `subject`, and the list filters that other entries have."""
 
 from __future__ import annotations
 
 from comity.node.client.export_responses import ExportState
+from comity.node.coalition.personal_column_names import guess_subject_column
 from comity.node.coalition.policy_edits import PolicyEditor
 from comity.protocol.decision_inputs.column_classes import filter_listed_columns
 from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS
 from comity.protocol.serialization.toml_values import format_table_setting
+
+
+def propose_subject(export: ExportState, policy: PolicyEditor) -> str:
+    """Return the column by which to index an export, or `""` if its entry already has one, or none seems to fit."""
+    entry = policy.find_entry(export.asset)
+    if any(entry.get(setting) for setting in ("subject", *LIST_FILTERS)):
+        return ""
+    return guess_subject_column(export.asset, [column.name for column in export.columns])
 
 
 def list_filter_advice(export: ExportState, policy: PolicyEditor) -> list[str]:

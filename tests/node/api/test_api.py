@@ -143,6 +143,7 @@ BRIDGE = [
     ("POST", "/v1/challenges"),
     ("POST", "/v1/evidence"),
     ("POST", "/v1/subject-indexes"),
+    ("POST", "/v1/person-indexes"),
     ("POST", "/v1/keys"),
     ("POST", "/v1/shared-files"),
     ("POST", "/v1/file-ranges"),

@@ -64,6 +64,7 @@ NEVER_SUCCESSFUL = {
         "actuations",
         "agent-calls",
         "subject-indexes",
+        "person-indexes",
         "subject-keys",
         "list-confirmations",
         "list-exemptions",

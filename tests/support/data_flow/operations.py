@@ -933,6 +933,9 @@ class Operations:
             if marker in sent
         ]
         self.oracle.expect(not names, "a name is let out", "a witness", names)
+        index = [path.read_bytes() for path in self.directory.glob("*/people.sqlite3*")]
+        self.oracle.check_no_leaks(index, Rules("rule", "name", listed=True), "the person index")
+        self.counts["person index"] += bool(index)
         self.counts["end"] += 1
 
     def _check_audit_log(self, coalition, foreign_identifiers):
