@@ -1,7 +1,7 @@
 """Implements `comity why`: queries each coalition, and prints the details below the summary line.
 
 The details cover intents, causes, fixes, and recorded work. `comity.node.cli.decisions.why_summary` formats the summary
-line, and `comity.node.cli.decisions.why_subject` finds the decisions about one person.
+line, and `comity.node.cli.decisions.why_subject` answers questions about one person.
 """
 
 from __future__ import annotations
@@ -115,6 +115,7 @@ the node.
     "comity why 7d0ad2f4-3f6b-4b1e-9d5c-2f2f6d1f9a10",
     "comity why INTENT --full",
     "comity why --subject 4711",
+    "comity why --subject 4711 --since 2027-01-01 --letter",
 )
 def why(
     at: CommonOptions,
@@ -137,10 +138,27 @@ def why(
         str | None,
         declare_option(
             "ID",
-            "List the asset versions that contain an automated decision about the person with this ID. To"
-            " search only one asset, also pass its name as WHAT.",
+            "List who received the rows of the person with this ID, and the asset versions that contain an"
+            " automated decision about that person. To search only one asset, also pass its name as WHAT.",
         ),
     ] = None,
+    id_kind: Annotated[
+        list[str] | None,
+        declare_option(
+            "KIND",
+            "With --subject, the list or column that the ID belongs to. Required if the node has several kinds"
+            " of ID. Can be repeated.",
+        ),
+    ] = None,
+    since: Annotated[
+        str, declare_option("TIME", "With --subject, the start of the period (UTC), such as 2027-01-01.")
+    ] = "",
+    until: Annotated[
+        str, declare_option("TIME", "With --subject, the end of the period (inclusive). Defaults to now.")
+    ] = "",
+    letter: Annotated[
+        bool, declare_flag("--letter", "With --subject, print an answer to give to that person.")
+    ] = False,
     full: Annotated[
         bool,
         declare_flag(
@@ -159,9 +177,10 @@ def why(
     also shows the most recent step failures that your pipeline has reported since the node started. For a
     run, it explains what happened to each step's intent.
 
-    With --subject, the command lists the asset versions that contain an automated decision about one person.
-    It searches only assets whose `comity/subject` metadata specifies the column that identifies people. The
-    command exits with status 1 if the node's index of these people is missing or has been modified.
+    With --subject, the command lists the recipients of one person's rows in all coalitions, and what it couldn't
+    search. It also lists the versions that contain an automated decision about the person, among the assets that
+    have `comity/subject` metadata. It exits with status 1 if personal data may have left without being searched,
+    or if an index of decisions is missing or has been modified.
     """
     if max(len(what), len(column)) > NAME_BYTES_MAX:
         raise ConfigError(f"Names must be between 1 and {NAME_BYTES_MAX} bytes long.")
@@ -169,10 +188,14 @@ def why(
         raise ConfigError("--column requires an asset and cannot be used with --subject.")
     if not what and subject is None:
         raise ConfigError("Specify a run, an asset, or a record ID. To look up a person, use --subject.")
-    if not at.as_json and not at.coalition and at.load_signing_context().home.selection_error is not None:
-        _explain_across_coalitions(at, what, column, subject, full=full)
-    elif subject is not None:
-        _run_subject_search(at, subject, what)
+    if subject is not None:
+        from comity.node.cli.decisions.why_subject import SubjectQuery, show_subject_report
+
+        show_subject_report(at, SubjectQuery(subject, what, id_kind or (), since, until, letter))
+    elif id_kind or since or until or letter:
+        raise ConfigError("--id-kind, --since, --until, and --letter require --subject.")
+    elif not at.as_json and not at.coalition and at.load_signing_context().home.selection_error is not None:
+        _explain_across_coalitions(at, what, column, full=full)
     else:
         explanation = _fetch_explanation(at, what, column)
         codes = {
@@ -183,19 +206,11 @@ def why(
         print_output(value, at.as_json, lambda out: _print_explanation(out, explanation, full=full))
 
 
-def _run_subject_search(at: CommonOptions, subject: str, what: str) -> None:
-    from comity.node.cli.decisions.why_subject import show_subject_decisions
-
-    show_subject_decisions(at, subject, what)
-
-
 def _fetch_explanation(at: CommonOptions, what: str, column: str) -> WhyResponse:
     return at.load_signing_context().create_reader_client().get_explanation(what, column)
 
 
-def _explain_across_coalitions(
-    at: CommonOptions, what: str, column: str, subject: str | None, *, full: bool
-) -> None:
+def _explain_across_coalitions(at: CommonOptions, what: str, column: str, *, full: bool) -> None:
     """Print one summary line for all of the node's coalitions, followed by each coalition's explanation."""
     from comity.node.cli.terminal.each_coalition import run_for_each_coalition
     from comity.node.client import NotFoundError
@@ -203,11 +218,6 @@ def _explain_across_coalitions(
 
     home = at.load_signing_context().home
     out = Console()
-    if subject is not None:
-        run_for_each_coalition(
-            home, lambda chosen: _run_subject_search(replace(at, coalition=chosen), subject, what)
-        )
-        return
     memberships = list(list_all_coalitions(home).values())
     explanations: dict[str, WhyResponse] = {}
     error_notes: list[str] = []

@@ -1,4 +1,4 @@
-"""Implements `comity why --subject`, which lists the automated decisions about one person.
+"""Implements `comity why --subject`, which lists the decisions about one person and who received their rows.
 
 The person's ID never leaves this process.
 """
@@ -6,22 +6,34 @@ The person's ID never leaves this process.
 from __future__ import annotations
 
 import difflib
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 import typer
 
 from comity.libraries.data_subjects.subject_index import canonicalize_subject
 from comity.libraries.phrases import format_count
+from comity.node.cli.decisions.why_letter import write_letter
+from comity.node.cli.decisions.why_recipient_output import describe_kind_choice, print_recipient_report
+from comity.node.cli.decisions.why_recipients import find_recipients
 from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.formatting import format_asset_partition, format_time, shorten_id
+from comity.node.cli.terminal.invocation import VerbatimText, list_all_coalitions
 from comity.node.cli.terminal.options import CommonOptions
-from comity.node.cli.terminal.output import Console, print_output
+from comity.node.cli.terminal.output import Console, print_json, print_to_stderr
+from comity.node.cli.terminal.time_options import parse_period
+from comity.node.client.coalition_choice import filter_active_coalitions, get_coalition_label
 from comity.node.client.subject_client import iter_indexed_versions
 from comity.node.client.subject_index_schemas import DecisionInput, SubjectDecision, SubjectReport
+from comity.node.client.transfer_client import fetch_transfers
+from comity.node.client.transfer_schemas import PersonReport, RecipientReport, TransfersResponse
 from comity.node.messages.escaping import quote_if_needed
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.subject_indexes import search_subject_index
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.name_escaping import parse_asset_partition
+from comity.protocol.limits import INT_MAX
+from comity.protocol.serialization.name_escaping import parse_asset_partition, unescape_asset_names
 
 INPUTS_SHOWN_MAX: Final = 10
 
@@ -37,26 +49,95 @@ _PROBLEM_PHRASES: Final = {
 }
 
 
-def show_subject_decisions(at: CommonOptions, subject: str, what: str) -> None:
-    """Print the asset versions that contain an automated decision about the person whose ID is `subject`.
+@dataclass(frozen=True, slots=True)
+class SubjectQuery:
+    """The options of `comity why --subject`.
 
-    `what` limits the search to one asset or partition. If it is empty, all indexed assets are searched.
+    Attributes:
+        what: The asset or partition to which the search is limited, or an empty string.
+    """
+
+    subject: str = field(repr=False)
+    what: str
+    id_kinds: Sequence[str]
+    since: str
+    until: str
+    is_letter: bool
+
+
+def show_subject_report(at: CommonOptions, query: SubjectQuery) -> None:
+    """Print the automated decisions about a person, and the recipients of that person's rows.
 
     Raises:
-        ConfigError: if `subject` is empty, or if no version of `what` has a subject index.
-        typer.Exit: if an index could not be searched, which means that the list may be incomplete.
+        ConfigError: if an option is invalid, or if `query.what` has neither a subject index nor a recipient.
+        typer.Exit: if something could not be searched, which means that the answer may be incomplete.
     """
-    if not (text := canonicalize_subject(subject)):
+    if not (person := canonicalize_subject(query.subject)):
         raise ConfigError(
             "--subject is empty. Pass the value that identifies the person in the asset's subject column."
         )
+    if query.is_letter and query.what:
+        raise ConfigError("A letter must cover all assets. Remove the asset's name, or remove --letter.")
+    signing = at.load_signing_context()
+    client = signing.create_reader_client()
+    transfers = fetch_transfers(client)
+    start, end = parse_period(query.since, query.until, transfers.now)
+    period = range(start, end if query.until else INT_MAX)
+
+    # Decisions are recorded per coalition, whereas the recipients of all coalitions form one answer.
+    sections = {
+        label: _find_decisions(replace(at, coalition=coalition), person, query.what, period)
+        for label, coalition in _list_coalitions(at, signing.home, transfers).items()
+    }
+    decisions: SubjectReport = {
+        "searched": sum(section["searched"] for section in sections.values()),
+        "decisions": [each for section in sections.values() for each in section["decisions"]],
+        "unchecked": [each for section in sections.values() for each in section["unchecked"]],
+    }
+    if query.what:
+        transfers = _select_asset(transfers, query.what)
+        if not (transfers.routes or decisions["searched"] or decisions["unchecked"]):
+            _require_indexed_asset(at, query.what, _list_coalitions(at, signing.home, transfers).values())
+    recipients = find_recipients(client, signing.home, transfers, person, query.id_kinds, period)
+    if query.is_letter and (choice := describe_kind_choice(recipients)):
+        raise ConfigError(choice)
+
+    letter = write_letter(recipients) if query.is_letter else None
+    report: PersonReport = {**decisions, **recipients, "letter": "\n".join(letter) if letter else None}
+    if at.as_json:
+        print_json(report)
+    elif letter:
+        Console().print(*map(VerbatimText, letter))
+        if not recipients["is_complete"]:
+            print_to_stderr(
+                "The letter is incomplete. To see what wasn't searched, run the command without --letter."
+            )
+    else:
+        _print_report(Console(), sections, recipients)
+    if not recipients["is_complete"] or (decisions["unchecked"] and not letter):
+        raise typer.Exit(NEGATIVE)
+
+
+def _list_coalitions(at: CommonOptions, home: NodeDirectory, transfers: TransfersResponse) -> dict[str, str]:
+    """Return the coalitions whose decisions are searched, by their heading, which is empty for a selected one."""
+    if at.coalition or home.selection_error is None:
+        return {"": at.coalition}
+    memberships = list(list_all_coalitions(home).values())
+    return {
+        get_coalition_label(membership, memberships): membership.coalition or membership.name
+        for membership in filter_active_coalitions(memberships)
+        if membership.name not in transfers.unavailable_coalitions
+    }
+
+
+def _find_decisions(at: CommonOptions, person: str, what: str, period: range) -> SubjectReport:
     signing = at.load_signing_context()
     asset, partition = parse_asset_partition(what)
     report: SubjectReport = {"searched": 0, "decisions": [], "unchecked": []}
     for version in iter_indexed_versions(signing.create_reader_client(), asset):
-        if partition not in (None, version["partition"]):
+        if partition not in (None, version["partition"]) or version["at"] not in period:
             continue
-        match = search_subject_index(signing.home, bytes.fromhex(version["index"]), text)
+        match = search_subject_index(signing.home, bytes.fromhex(version["index"]), person)
         if isinstance(match, str):
             report["unchecked"].append({**version, "problem": match})
             continue
@@ -64,25 +145,47 @@ def show_subject_decisions(at: CommonOptions, subject: str, what: str) -> None:
         report["searched"] += 1
         if has_subject:
             report["decisions"].append({**version, "column": column})
-    if what and not report["searched"] and not report["unchecked"]:
-        indexed = {
-            format_asset_partition(row["asset"], row["partition"])
-            for row in iter_indexed_versions(signing.create_reader_client())
-        }
-        suggestions = ", ".join(difflib.get_close_matches(what, indexed, 5, 0)) or "none"
-        raise ConfigError(
-            f"No version of {what!r:.120} has a subject index. Similar assets that have one: {suggestions}."
+    return report
+
+
+def _select_asset(transfers: TransfersResponse, what: str) -> TransfersResponse:
+    """Return the transfers of an asset, in all of its partitions."""
+    name = unescape_asset_names(parse_asset_partition(what)[0])
+    names = (name, f"{transfers.member}/{name}")
+    routes = [each for each in transfers.routes if unescape_asset_names(each[0].asset) in names]
+    return replace(transfers, routes=routes)
+
+
+def _require_indexed_asset(at: CommonOptions, what: str, coalitions: Iterable[str]) -> None:
+    asset, partition = parse_asset_partition(what)
+    indexed = set[str]()
+    for coalition in coalitions:
+        client = replace(at, coalition=coalition).load_signing_context().create_reader_client()
+        if any(partition in (None, row["partition"]) for row in iter_indexed_versions(client, asset)):
+            return
+        indexed.update(
+            format_asset_partition(row["asset"], row["partition"]) for row in iter_indexed_versions(client)
         )
-    print_output(report, at.as_json, lambda out: _print_subject_report(out, report))
-    if report["unchecked"]:
-        raise typer.Exit(NEGATIVE)
+    suggestions = ", ".join(difflib.get_close_matches(what, indexed, 5, 0)) or "none"
+    raise ConfigError(
+        f"No version of {what!r:.120} has a subject index. Similar assets that have one: {suggestions}."
+    )
+
+
+def _print_report(out: Console, sections: Mapping[str, SubjectReport], recipients: RecipientReport) -> None:
+    for label, section in sections.items():
+        if label:
+            out.print(f"== {label} ==")
+        _print_subject_report(out, section)
+    out.print()
+    print_recipient_report(out, recipients)
 
 
 def _print_subject_report(out: Console, report: SubjectReport) -> None:
     if not report["searched"] and not report["unchecked"]:
         out.print(
-            "None of your asset versions has a subject index. To index an asset, set its comity/subject"
-            " metadata to the name of the column that identifies people."
+            "None of your asset versions in this period is indexed for automated decisions. To index an asset, set"
+            " its comity/subject metadata to the name of the column that identifies people."
         )
         return
     for decision in report["decisions"]:

@@ -18,7 +18,7 @@ from comity.node.client.responses import (
     NodeStatus,
     WaitingIntent,
 )
-from comity.node.client.subject_index_schemas import SubjectReport
+from comity.node.client.transfer_schemas import PersonReport
 from comity.node.client.version_responses import (
     AdoptionReport,
     AssetUses,
@@ -33,7 +33,7 @@ from manual.markdown import escape_prose, format_table
 
 _TYPES: Final[Mapping[str, type]] = {
     "why": WhyResponse,
-    "why --subject": SubjectReport,
+    "why --subject": PersonReport,
     "intent list": IntentSummary,
     "waiting": WaitingIntent,
     "intent show": IntentDetails,

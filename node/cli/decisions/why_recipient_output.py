@@ -1,0 +1,132 @@
+"""Prints the recipients of one person's rows, and what wasn't searched, for the organization's own staff."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from datetime import UTC, datetime
+from typing import Final
+
+from comity.libraries.phrases import format_count
+from comity.node.cli.terminal.formatting import format_time
+from comity.node.cli.terminal.invocation import VerbatimText
+from comity.node.cli.terminal.output import Console
+from comity.node.client.person_index_schemas import INDEX_PROBLEMS
+from comity.node.client.transfer_schemas import (
+    Channel,
+    DeliveryBasis,
+    RecipientReport,
+    SubjectRecipient,
+    UnsearchedData,
+)
+from comity.node.messages.escaping import escape_inline, quote_for_shell, quote_if_needed
+
+_BASES: Final[dict[DeliveryBasis, str]] = {
+    "delivered": "delivered",
+    "possibly_delivered": "possibly delivered",
+    "declared": "written for a declared recipient",
+}
+_CHANNELS: Final[dict[Channel, str]] = {
+    "delivery": "sent by comity export",
+    "export": "written as an export",
+    "upload": "sent by an upload step",
+    "share": "fetched through a share",
+    "exchange": "copied to an exchange",
+    "partner_step": "read by a partner's step",
+    "forward": "forwarded by a partner",
+    "agent": "queried by an agent",
+    "pooled_query": "aggregated for a pooled query",
+}
+_PERIODS: Final = {
+    "restore": "the node was restored from a backup",
+    "records_lost": "the node has lost records",
+    "audit_mode": "steps in audit mode leave no records",
+    "pruned": "pruning removed the records of agents' queries, partners' steps, and failed upload steps",
+}
+
+
+def format_day(at: int) -> str:
+    return datetime.fromtimestamp(at, UTC).date().isoformat()
+
+
+def format_days(first: int, last: int) -> str:
+    """Format the days of two times, such as `on 2027-01-08` or `from 2027-01-08 to 2027-02-01`."""
+    if format_day(first) == format_day(last):
+        return f"on {format_day(first)}"
+    return f"from {format_day(first)} to {format_day(last)}"
+
+
+def group_columns(recipient: SubjectRecipient) -> dict[str, list[str]]:
+    """Return the names of a recipient's columns, by treatment."""
+    groups = defaultdict[str, list[str]](list)
+    for column in recipient["columns"]:
+        groups[column["treatment"]].append(column["name"])
+    return groups
+
+
+def describe_kind_choice(report: RecipientReport) -> str:
+    """Return the request to name a kind of ID, or an empty string if the search didn't need one."""
+    if report["id_kinds"] or not report["other_id_kinds"]:
+        return ""
+    options = " or ".join(f"`--id-kind {quote_for_shell(kind)}`" for kind in report["other_id_kinds"])
+    return (
+        f"This node has several kinds of ID, and the same value can identify different people. Add {options}."
+    )
+
+
+def print_recipient_report(out: Console, report: RecipientReport) -> None:
+    for recipient in report["recipients"]:
+        out.print(*map(VerbatimText, _format_recipient(recipient)), "")
+
+    gaps = [_format_gap(gap) for gap in report["not_searched"]]
+    for period in report["unknown_periods"]:
+        times = f"{format_time(period['start'])} to {format_time(period['end'])}"
+        gaps.append(f"{times}, because {_PERIODS[period['reason']]}.")
+    gaps += [f"The coalition {name}, which is unavailable." for name in report["unavailable_coalitions"]]
+    gaps += [f"IDs of the kind {quote_if_needed(kind)}." for kind in report["other_id_kinds"]]
+    if gaps:
+        out.print("Not searched:", *(VerbatimText(f"  {gap}") for gap in gaps), "")
+
+    count = len({(each["key"], each["name"], each["destination"]) for each in report["recipients"]})
+    out.print(
+        f"Searched {format_count(report['versions_searched'], 'version')} that left"
+        f" {format_days(report['period_start'], report['period_end'])}, and found this person's rows at"
+        f" {format_count(count, 'recipient')}. Data that left without Comity isn't covered."
+    )
+    if choice := describe_kind_choice(report):
+        out.print(VerbatimText(choice))
+    if not report["is_complete"]:
+        out.print(
+            "The list of recipients is incomplete, because personal data may have left without being searched."
+            " See docs/subject-requests.md."
+        )
+
+
+def _format_recipient(recipient: SubjectRecipient) -> list[str]:
+    name = recipient["name"] or recipient["destination"]
+    basis = _BASES[recipient["basis"]]
+    if not name and recipient["basis"] == "declared":
+        basis = "written as an export"
+    times = format_count(recipient["deliveries"], "time")
+    days = format_days(recipient["first_at"], recipient["last_at"])
+    lines = [f"{escape_inline(name) or 'An unrecorded recipient'}: {basis} {times}, {days}"]
+    facts = {
+        "contact": escape_inline(recipient["contact"]),
+        "purpose": recipient["purpose"],
+        "assets": ", ".join(recipient["assets"]),
+        "columns": "; ".join(
+            f"{', '.join(map(quote_if_needed, names))} ({treatment})"
+            for treatment, names in group_columns(recipient).items()
+        ),
+        "erasure": f"told on {format_day(recipient['told_at'])}" if recipient["told_at"] else "",
+    }
+    return lines + [f"  {label:<9} {value}" for label, value in facts.items() if value]
+
+
+def _format_gap(gap: UnsearchedData) -> str:
+    recipient = f" ({escape_inline(gap['recipient'])})" if gap["recipient"] else ""
+    problem = INDEX_PROBLEMS[gap["problem"]]
+    return (
+        f"{gap['asset']}, {_CHANNELS[gap['channel']]}{recipient} {format_count(gap['times'], 'time')}"
+        f" {format_days(gap['first_at'], gap['last_at'])}, because {problem}."
+        f"{'' if gap['is_personal'] else ' No column is known to be personal.'}"
+    )
