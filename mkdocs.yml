@@ -84,6 +84,7 @@ nav:
   - Audit:
       - Verify a report: verify.md
       - Privacy questions: privacy-officer.md
+      - Answer a person's request: subject-requests.md
       - Audit log and lineage: audit.md
       - Log witnesses: witnesses.md
       - Export formats: formats.md

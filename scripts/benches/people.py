@@ -23,7 +23,8 @@ from typing import Final
 
 import numpy as np
 
-from benches.export import RUN_SQL, measure_command
+from benches.export import RUN_SQL
+from benches.export_commands import measure_command
 from benches.figures import build_metric, describe_machine, format_metrics
 from benches.home import create_single_member_coalition
 from comity.libraries.data_subjects.person_hashes import hash_person

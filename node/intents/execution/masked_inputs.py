@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
+from itertools import product
 
 from comity.attestation.evaluation.inherited_classes import get_listed_column_classes
 from comity.node.access_checks.request import CoalitionVersion
@@ -175,12 +176,15 @@ class InputMaskingAnalyzer:
             obligation for obligations in self._obligations.values() for obligation in obligations
         )
         read = (version for output in self._outputs.values() for _, version in output.input_versions.values())
-        bundles = (bundle for coalition in self._core.coalitions for bundle in coalition.policies)
+        bundles = [bundle for coalition in self._core.coalitions for bundle in coalition.policies]
+        # The person index must not take a masked column for the real IDs.
+        entries = (bundle.find_asset_rule(asset) for bundle, asset in product(bundles, self._obligations))
         return (
             self._is_agent_step
             or any(obligation.code in VALUE_OBLIGATIONS for obligation in output_obligations)
             or any(version.body.pseudonym_keys for version in read)
             or any(PSEUDONYM in bundle.policy.rules for bundle in bundles)
+            or any(entry is not None and entry.subject for entry in entries)
         )
 
     def _trace_inputs(self, asset: str) -> list[TracedInput]:
