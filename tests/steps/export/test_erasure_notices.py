@@ -1,0 +1,231 @@
+"""Tests that an erasure notice lists exactly the erased people whom its recipient received, against a real node."""
+
+import hashlib
+import json
+import shlex
+import zipfile
+from dataclasses import replace
+from pathlib import Path
+
+import duckdb
+import pandas as pd
+import pytest
+
+from comity.node.client import NodeError
+from comity.node.client.erasure_schemas import NoticeFileRequest, NoticeTarget
+from comity.node.client.recipient_client import check_notice, confirm_notice
+from comity.steps.export import delivery
+from comity.steps.export.erasure_notice import ErasureList
+from comity.steps.lifecycle.errors import StepRefused
+from comity.steps.storage.interfaces import FileError
+from erasure_shop import build_erasure_entry, list_problems, send, write_ids
+from export_shop import read_sent_rows
+from openpgp_keys import open_keyring
+from recipient_shop import PLAIN, PSEUDONYMIZED, publish, read_recipients, start_project, write_policy
+
+pytestmark = pytest.mark.slow
+SUBJECT = 'subject = "id"'
+CLEAR = f"{PLAIN}\n{SUBJECT}"
+HASHED = f"{PSEUDONYMIZED}\n{SUBJECT}"
+PEOPLE = [f"M{number:03}" for number in range(40)]
+OUT = Path("out/rxco")
+
+
+def start(shop, settings=CLEAR, entry="", people=PEOPLE):
+    """Deliver the first file, and return the ID that the recipient has for each person."""
+    write_ids(people, [])
+    start_project(shop, {"members": settings}, entry or build_erasure_entry("rxco", "members"))
+    assert send(shop, 1) == {"exports/members": "delivered"}
+    first = OUT / "members_2030-01-01.csv"
+    return dict(zip(people, read_sent_rows(first).get("id", people), strict=True)) if first.exists() else {}
+
+
+def read_notice(day):
+    path = OUT / f"erase_2030-01-{day:02}.csv"
+    return read_sent_rows(path) if path.exists() else None
+
+
+def apply_advice(shop, problem, *options):
+    shop.node.comity(*shlex.split(problem["command"])[1:], *options)
+
+
+@pytest.mark.parametrize("settings", [CLEAR, HASHED], ids=["clear", "pseudonymized"])
+def test_notice_lists_received_people_once_as_the_recipient_knows_them(shop, settings):
+    known = start(shop, settings)
+    write_ids(PEOPLE[3:], ["m002", "STRANGER", " M000"])
+    assert send(shop, 2) == {"exports/members": "delivered", "erasures": "delivered"}
+    assert read_notice(2) == {"id": sorted([known["M000"], known["M002"]])}
+    assert list_problems(shop) == {}
+    assert send(shop, 3) == {"exports/members": "delivered"}
+
+    # Someone who rejoins and is erased again needs a second notice.
+    write_ids(PEOPLE[2:], ["M000"])
+    send(shop, 4)
+    write_ids(PEOPLE[3:], ["M000", "M002"])
+    send(shop, 5)
+    assert [read_notice(day) for day in (3, 4, 5)] == [None, None, {"id": [known["M002"]]}]
+
+
+def test_failed_notice_is_repeated_and_a_possibly_received_person_is_never_listed(shop, monkeypatch):
+    start(shop)
+    upload_file = delivery.upload_file
+
+    def fail_on_notice(file, digest, destination, *arguments, **options):
+        if "erase_" in destination.path:
+            raise FileError("The disk is full.")
+        return upload_file(file, digest, destination, *arguments, **options)
+
+    write_ids([*PEOPLE[1:], "M900"], ["M000"])
+    with monkeypatch.context() as patch:
+        patch.setattr(delivery, "upload_file", fail_on_notice)
+        assert set(send(shop, 2, status=1).values()) == {"failed"}
+    assert list(list_problems(shop)) == ["rxco (notice)"]
+
+    write_ids(PEOPLE[1:], ["M000", "M900"])
+    send(shop, 3)
+    assert read_notice(3) == {"id": ["M000"]}
+    apply_advice(shop, list_problems(shop).pop("rxco (by hand)"))
+    send(shop, 4)
+    assert (list_problems(shop), read_notice(4)) == ({}, None)
+
+
+def test_large_notice_waits_for_a_confirmation_while_the_feed_continues(shop):
+    start(shop)
+    write_ids(PEOPLE[5:], PEOPLE[:5])
+    assert send(shop, 2, status=75) == {"exports/members": "delivered", "erasures": "waiting"}
+    shop.node.comity("export", "--recipient", "rxco", "--confirm-erasures", 4, status=75)
+    assert not list(OUT.glob("erase_*"))
+    apply_advice(shop, list_problems(shop)["rxco (notice)"], "--date", "2030-01-03")
+    assert (read_notice(3), list_problems(shop)) == ({"id": PEOPLE[:5]}, {})
+
+
+@pytest.mark.parametrize(
+    "change", ["no ID", "masked", "mixed case", "new key", "now clear", "ended", "no index"]
+)
+def test_someone_has_to_tell_a_recipient_that_no_notice_can_reach(shop, change):
+    settings = {
+        "no ID": f'keep = ["region"]\nwithhold = ["id"]\n{SUBJECT}',
+        "masked": f'{CLEAR}\nmask = ["id"]',
+        "no index": PLAIN,
+    }
+    people = ["Mx00", *PEOPLE[1:]] if change == "mixed case" else PEOPLE
+    start(shop, settings.get(change, HASHED), people=people)
+    write_ids(people[1:], people[:1])
+    entry = build_erasure_entry("rxco", "members")
+    if change == "new key":
+        entry = entry.replace("pharmacy", "coaching")
+        publish(shop, entry, "--accept-loss")
+        message = shop.node.comity("export", "--all", status=1)["feeds"][0]["error"]["message"]
+        publish(shop, entry + message.split("`")[1], "--accept-loss")
+    elif change == "now clear":
+        write_policy({"members": CLEAR})
+        publish(shop, entry, "--accept-loss")
+    elif change == "ended":
+        publish(shop, build_erasure_entry("rxco", "members", more="until = 2020-01-01"))
+
+    send(shop, 2)
+    assert not list(OUT.glob("erase_*"))
+    ((about, problem),) = list_problems(shop).items()
+    assert about == ("rxco (unsearched)" if change == "no index" else "rxco (by hand)")
+    apply_advice(shop, problem)
+    send(shop, 3)
+    assert list_problems(shop) == {}
+
+
+def test_notice_with_a_fixed_name_repeats_the_people_of_the_file_that_it_replaces(shop):
+    entry = build_erasure_entry("rxco", "members").replace("erase_{date}.csv", "erase.parquet")
+    people = ["Ann@example.org", "bob@example.org", *(f"{number}@example.org" for number in range(30))]
+    start(shop, f'keep = ["region"]\nkeep_personal = ["id"]\n{SUBJECT}', entry, people)
+    for day, erased in ((2, ["Ann@example.org"]), (3, ["Ann@example.org", "Bob Smith <bob@example.org>"])):
+        write_ids(people[2:], erased)
+        send(shop, day)
+    assert pd.read_parquet(OUT / "erase.parquet").to_dict("list") == {"id": people[:2]}
+
+
+def test_notice_has_its_feeds_layout_and_is_packed_encrypted_and_in_the_manifest(shop):
+    with open_keyring() as keyring:
+        key = keyring.create_key()
+        Path("vendor.asc").write_bytes(keyring.export(key))
+        more = 'zip = "{date}.zip.pgp"\nmanifest = "{date}.sha256"\nencrypt_to = "../vendor.asc"'
+        columns = '["region", { column = "id", name = "NO" }]'
+        layout = f'layout = {{ quoting = "none", line_ending = "crlf", columns = {columns} }}'
+        start(shop, entry=build_erasure_entry("rxco", "members", more=more) + layout)
+        write_ids(PEOPLE[1:], PEOPLE[:1])
+        send(shop, 2)
+        sent = (OUT / "2030-01-02.zip.pgp").read_bytes()
+        Path("plain.zip").write_bytes(keyring.decrypt(OUT / "2030-01-02.zip.pgp"))
+    with zipfile.ZipFile("plain.zip") as archive:
+        assert archive.read("erase_2030-01-02.csv") == b"NO\r\nM000\r\n"
+    *_, comment, checksum = (OUT / "2030-01-02.sha256").read_text().splitlines()
+    facts = json.loads(comment.removeprefix("# "))
+    assert (facts["rows"], facts["columns"], len(facts["record"])) == (1, ["NO"], 64)
+    assert checksum.split()[0] == hashlib.sha256(sent).hexdigest()
+
+
+def test_files_with_several_kinds_of_id_need_the_columns_of_the_list(shop):
+    write_ids(PEOPLE, [])
+    Path("staff.csv").write_text("badge\nM900\n")
+    staff = '[[rxco.files]]\nexport = "exports/staff"\nfrom = "staff.csv"\nname = "staff.csv"\n'
+    entry = build_erasure_entry("rxco", "members") + staff
+    start_project(shop, {"members": CLEAR, "staff": 'keep = ["badge"]\nsubject = "badge"'}, entry)
+    message = shop.node.comity("export", "--all", status=1)["feeds"][-1]["error"]["message"]
+    assert not list(OUT.iterdir())
+
+    columns = message.split("`")[1].replace(', "exports/staff" = "badge"', "")
+    publish(shop, entry.replace("erasures = { ", f"erasures = {{ {columns}, "), "--accept-loss")
+    send(shop, 1)
+    write_ids(PEOPLE[1:], ["M000", "M900"])
+    send(shop, 2)
+    assert read_notice(2) == {"id": ["M000"]}
+
+
+def test_change_to_the_list_is_confirmed_at_publishing_and_an_unreadable_list_stops_the_delivery(shop):
+    start(shop)
+    with duckdb.connect("crm.duckdb") as database:
+        database.execute("create table erased as select 'M001' as person, 'asked by phone' as reason")
+    source = 'from = "crm.duckdb", table = "erased"'
+    entry = build_erasure_entry("rxco", "members").replace('file = "erasures.csv"', source)
+    publish(shop, entry, status=2)
+    assert send(shop, 2, status=1) == {"exports/members": "failed"}
+    publish(shop, entry, "--accept-loss")
+    write_ids(PEOPLE[2:], [])
+    send(shop, 2)
+    assert read_notice(2) == {"id": ["M001"]}
+
+    Path("crm.duckdb").unlink()
+    assert send(shop, 3, status=1) == {"exports/members": "failed", "erasures": "failed"}
+    assert not list(OUT.glob("*01-03*"))
+
+
+def test_node_refuses_a_notice_that_it_did_not_plan_or_that_goes_elsewhere(shop, monkeypatch):
+    write_ids(PEOPLE, [])
+    entries = build_erasure_entry("rxco", "members") + build_erasure_entry("fitco", "members", "coaching")
+    start_project(shop, {"members": CLEAR}, entries)
+    send(shop, 1)
+    write_ids(PEOPLE[1:], PEOPLE[:1])
+    codes = []
+
+    def record_refusal(function, *arguments):
+        with pytest.raises(NodeError) as caught:
+            function(*arguments)
+        codes.append(caught.value.code)
+
+    def check_variants(client, request: NoticeFileRequest):
+        if not codes:
+            record_refusal(check_notice, client, replace(request, rows=2))
+            record_refusal(check_notice, client, replace(request, number=9))
+            record_refusal(confirm_notice, client, request)
+        return check_notice(client, request)
+
+    monkeypatch.setattr(delivery, "check_notice", check_variants)
+    feeds = shop.node.comity("export", "--recipient", "rxco")["feeds"]
+    assert codes == ["form_invalid"] * 3
+
+    other, own = (each.entry for each in read_recipients(shop).recipients)
+    version = feeds[0]["version"]["record"]
+    for entry, directory in ((own, other.to), (other, other.to), (own, f"{own.to}../")):
+        with pytest.raises(StepRefused) as refusal:
+            ErasureList(shop.node.bridge, entry, entry.erasures).report(
+                NoticeTarget([version], f"{directory}x.csv")
+            )
+        assert list(refusal.value.codes) == ["destination_not_allowed"]
