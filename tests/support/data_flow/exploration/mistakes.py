@@ -261,9 +261,12 @@ class StrippedZeros(NoMistake):
 
 
 class FloatIds(NoMistake):
-    """The opt-out list has a blank line, so its IDs become floats, which may round them or lose their zeros."""
+    """The opt-out list has a blank line, so its IDs become floats, which may round them or lose their zeros.
 
-    advice = f"(?i)float|zero|{LOSS_ADVICE}"
+    Removing the blank line also restores the IDs, so a refusal may point out either problem.
+    """
+
+    advice = f"(?i)float|zero|no ID|{LOSS_ADVICE}"
 
     def alter(self, ids: list) -> list:
         return [*map(float, ids), None]
