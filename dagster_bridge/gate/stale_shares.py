@@ -1,4 +1,4 @@
-"""Warns when the node still serves an asset or a partition that Dagster no longer has.
+"""Warns when the node still serves an asset or a partition that Dagster no longer has, or that an opt-out affects.
 
 Scripts, other code locations, and other Dagster instances can use the same node, so it isn't enough that this project
 lacks an asset. Each warning also needs evidence that the data came from here, which is normally the run that wrote it.
@@ -45,6 +45,9 @@ def warn_about_stale_shares(
                 context.log.warning("Comity: %s", _describe_removed_asset(served))
             elif spec is not None and (stale := sorted(_iter_stale_partitions(context, served, spec))):
                 context.log.warning("Comity: %s", _describe_stale_partitions(served, spec, stale))
+            if spec is not None:
+                for warning in served.warnings:
+                    context.log.warning("Comity: %s", warning)
     except Exception as exc:  # noqa: BLE001  # neither the node nor Dagster's storage may fail a step over a warning
         context.log.warning("Comity: Could not compare the node's shares with Dagster's assets: %s", exc)
 

@@ -27,7 +27,12 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final, TypeAlias, get_args
 
-from comity.node.access_checks import permit_conditions, receiver_conditions, version_conditions
+from comity.node.access_checks import (
+    excluded_people,
+    permit_conditions,
+    receiver_conditions,
+    version_conditions,
+)
 from comity.node.access_checks.request import AccessKind, AccessRequest, Remedy, UnmetCondition
 
 Exemptions: TypeAlias = Mapping[AccessKind, str]
@@ -184,5 +189,11 @@ CONDITION_TABLE: Final = (
     ConditionRow(receiver_conditions.check_asset_is_approved, Remedy.AGREEMENT, _NO_RECEIVER),
     ConditionRow(receiver_conditions.check_owner_consent, Remedy.AGREEMENT, _NO_RECEIVER),
     ConditionRow(receiver_conditions.check_cross_coalition_consent, Remedy.AGREEMENT, _NO_RECEIVER),
+
+    # The people in the version. This row is last, so that it reveals nothing to a partner that is refused anyway.
+    ConditionRow(excluded_people.check_no_excluded_people, Remedy.NEW_VERSION, {
+        **_NO_RECEIVER,
+        **_exempt_uses("`sending.py` refuses any rows that predate a list's change.", "delivery", "extract"),
+    }),
 )
 # fmt: on

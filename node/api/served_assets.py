@@ -8,11 +8,13 @@ from typing import Final
 
 import trio
 
+from comity.node.api.outdated_shares import describe_outdated_versions, find_outdated_versions
 from comity.node.client.share_schemas import ServedAsset, ServedRun
 from comity.node.core.core import CoalitionCore
 from comity.node.core.service import CoalitionService
 from comity.node.derived_state.shares import list_sharing_coalitions
 from comity.node.derived_state.versions import get_version_record
+from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.shared_files import SharedFileStore
 from comity.node.node_dir.worker_tokens import WorkerToken
 from comity.protocol.bodies.execution import Start
@@ -27,7 +29,8 @@ BATCH_SIZE: Final = 64
 class ServedAssetLister:
     """Lists the served assets once per run. Each version's writer is cached, because reading records is slow."""
 
-    def __init__(self, files: SharedFileStore) -> None:
+    def __init__(self, files: SharedFileStore, home: NodeDirectory) -> None:
+        self._home = home
         self._files = files
         self._listed_runs = deque[int](maxlen=RUNS_MAX)
         self._writers: dict[str, dict[bytes, tuple[int, str]]] = {}
@@ -50,11 +53,18 @@ class ServedAssetLister:
     ) -> list[ServedAsset]:
         assets = self.list_unchecked_assets(service, worker, run)
         self._listed_runs.append(_hash_run(worker, run))
-        return [
-            ServedAsset(asset, runs, await service.call(_list_stopped_partitions, service.core, asset))
-            for asset in assets
-            if (runs := await self._list_runs(service, asset))
-        ]
+        served: list[ServedAsset] = []
+        for asset in assets:
+            if runs := await self._list_runs(service, asset):
+                stopped = await service.call(_list_stopped_partitions, service.core, asset)
+                served.append(ServedAsset(asset, runs, stopped, await self._list_warnings(service, asset)))
+        return served
+
+    async def _list_warnings(self, service: CoalitionService, asset: str) -> list[str]:
+        warnings: list[str] = []
+        for other in service.list_all_services():
+            warnings += describe_outdated_versions(await find_outdated_versions(other, self._home, asset))
+        return list(dict.fromkeys(warnings))
 
     async def _list_runs(self, service: CoalitionService, asset: str) -> list[ServedRun]:
         latest = await service.call(_map_latest_versions, service.core, asset)

@@ -24,6 +24,7 @@ from comity.node.api.context import (
     parse_record_id,
 )
 from comity.node.api.operations import BodyContent
+from comity.node.api.outdated_shares import add_outdated_partitions, find_outdated_versions
 from comity.node.api.request_coalition import require_single_core
 from comity.node.client.coalition_choice import COALITION_HEADER
 from comity.node.client.problems import RequestRefusedError, parse_hex_id
@@ -144,7 +145,9 @@ def _select_share_cores(core: CoalitionCore, share_request: ShareRequest) -> lis
 async def _get_share_state(at: RequestContext, asset: str) -> ShareState:
     files = at.dependencies.sharing.files
     peer_connections = at.dependencies.get_peer_connections()
-    return await at.service.call(share_views.get_share_state, at.core, files, asset, peer_connections)
+    state = await at.service.call(share_views.get_share_state, at.core, files, asset, peer_connections)
+    outdated = await find_outdated_versions(at.service, at.dependencies.home, asset)
+    return add_outdated_partitions(state, outdated)
 
 
 @reader_routes.get("/shares", list[ShareState])

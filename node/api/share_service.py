@@ -17,6 +17,7 @@ import trio
 
 from comity.attestation.state_machines.releases import compute_release_subject
 from comity.gossip.transport import PeerName
+from comity.node.api.outdated_shares import find_outdated_versions
 from comity.node.api.partner_terms import ShareTermsFetcher
 from comity.node.api.served_assets import ServedAssetLister
 from comity.node.api.upload_checks import UploadReceiver
@@ -53,12 +54,13 @@ class ShareService:
     """The service that stores and serves a node's shared files, for all of its coalitions."""
 
     def __init__(self, home: NodeDirectory, config: Config) -> None:
+        self._home = home
         self.files = SharedFileStore(
             home.shared_files, config.shares_bytes_max, requires_full_check=config.check_shares == "required"
         )
         self.uploads = UploadReceiver(self.files, home, config)
         self.partner_terms = ShareTermsFetcher()
-        self.served_assets = ServedAssetLister(self.files)
+        self.served_assets = ServedAssetLister(self.files, home)
 
     async def handle_file_request(self, service: CoalitionService, peer: PeerName, payload: bytes) -> bytes:
         """Handle a peer's request for a byte range of shared files. This is the transport's file request handler."""
@@ -158,6 +160,9 @@ class ShareService:
         if has_shares:
             for asset in await service.call(_list_shared_assets, service.core):
                 await self.reconcile_asset(service, asset)
+                # Otherwise, votes would wait for these comparisons during a fetch.
+                for other in service.list_all_services():
+                    await find_outdated_versions(other, self._home, asset)
 
     async def _reconcile_changed_partitions(self, service: CoalitionService) -> None:
         while any(other.core.reported_subjects for other in service.list_all_services()):

@@ -120,6 +120,12 @@ class ShareState:
     """Whether the node has the `tables` extra, which it needs in order to check files."""
     stopped_partitions: dict[str, StopStatus] = field(default_factory=dict[str, StopStatus])
     """The partitions that recipients can't fetch. Those that are `resuming` are shared from their next version on."""
+    outdated_partitions: list[str] = field(default_factory=list[str])
+    """The partitions to materialize again, because they may contain a person whom a list now excludes. The key of an
+    unpartitioned asset is empty.
+    """
+    withheld_partitions: list[str] = field(default_factory=list[str])
+    """Those of `outdated_partitions` whose grace period is over, so that recipients can't fetch them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -196,6 +202,8 @@ class ServedAsset:
     """The runs that wrote those files, oldest first."""
     stopped_partitions: list[str] = field(default_factory=list[str])
     """The partitions that are no longer shared."""
+    warnings: list[str] = field(default_factory=list[str])
+    """Which partitions to materialize again, because they may contain a person whom a list now excludes."""
 
 
 @dataclass(frozen=True, slots=True)

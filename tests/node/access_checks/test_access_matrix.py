@@ -93,7 +93,9 @@ def test_matrix_covers_every_condition_and_use():
     # The scene `check_applied_filter_lists_current` makes both conditions on lists false.
     # It has no export either. tests/steps/test_closed_exports.py tries one after a restore.
     # tests/sharing/test_release_gate.py covers unchecked files, and test_renamed_shares.py covers renames.
+    # tests/sharing/test_opt_outs.py covers people who have opted out.
     without_scene = {
+        "check_no_excluded_people",
         "check_no_protection_lost_by_rename",
         "check_file_was_checked",
         "check_query_response_receiver",
