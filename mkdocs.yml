@@ -50,6 +50,7 @@ nav:
       - Any command: exec.md
       - Export a table: exporter.md
       - Recipients and feeds: recipients.md
+      - Erasure notices: erasure-notices.md
       - The person index: person-index.md
       - File layouts: file-layouts.md
       - Encrypt files with OpenPGP: encryption.md

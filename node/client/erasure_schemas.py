@@ -62,6 +62,8 @@ class ErasureListResponse:
     """The people's positions in the list, by the `Spelling` in which the recipient got their IDs."""
     waiting: int = 0
     """The number of people in a notice that is too large to be sent without a confirmation."""
+    is_unmatched: bool = False
+    """Whether the list has people, but none of them was found in the recipient's earlier files."""
 
 
 @dataclass(frozen=True, slots=True)

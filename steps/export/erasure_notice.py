@@ -42,7 +42,7 @@ from comity.steps.export.packing import StagedFile
 from comity.steps.export.report import ExportReport
 from comity.steps.export.source import Source
 from comity.steps.lifecycle.errors import StepDeferred, StepRefused, translate_node_error
-from comity.steps.python_api.step import Version
+from comity.steps.python_api.step import Version, log
 from comity.steps.tables.arrow import pa, serialize_table
 from comity.steps.tables.batches import to_batches
 from comity.steps.tables.csv_header import ExpectedColumns
@@ -129,6 +129,12 @@ class ErasureList:
                 f" {quote_for_shell(entry.key)} --confirm-erasures {plan.waiting}`."
             )
             raise StepDeferred(text, [CodedReason("erasures_unconfirmed", message=text)])
+        if plan.is_unmatched:
+            log.warning(
+                "Comity: Nobody on the list of erasures of %s was found in its files. If it has received some of them,"
+                " check that the list writes their IDs as the source does, with any prefix and leading zeros.",
+                entry.key,
+            )
         if not plan.number:
             return None
 
@@ -153,7 +159,7 @@ class ErasureList:
             columns=[heading],
             destination=destination,
             is_gzipped=content.is_gzipped,
-            check=NoticeFileRequest(entry.key, plan.number, len(ids), digest),
+            check=NoticeFileRequest(entry.key, plan.number, table.num_rows, digest),
             attempt=ExportAttempt("", None),
             report=report,
         )

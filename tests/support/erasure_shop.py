@@ -23,7 +23,9 @@ def write_ids(customers: Iterable[str], erased: Iterable[str]) -> None:
 
 def send(shop: ExportShop, day: int, status: int = 0) -> dict[str, str]:
     """Run the job for a day of January 2030, and return the status of each of the last recipient's files."""
-    feeds = shop.node.comity("export", "--all", "--date", f"2030-01-{day:02}", status=status)["feeds"]
+    feeds = shop.node.comity("export", "--all", "--yes", "--date", f"2030-01-{day:02}", status=status)[
+        "feeds"
+    ]
     return {feed["asset"]: feed["status"] for feed in feeds}
 
 

@@ -88,7 +88,8 @@ def compare_list(search: ErasureSearch, request: ErasureListRequest) -> ListComp
     spellings: dict[int, set[str]] = {}
     due: list[int] = []
     by_hand: list[int] = []
-    for position, receipts in sorted(search.find_receipts(hashes).items()):
+    received = search.find_receipts(hashes)
+    for position, receipts in sorted(received.items()):
         person = [each[position] for each in hashes.values()]
         is_out_of_reach = False
         for received_form, receipt in receipts.items():
@@ -122,7 +123,8 @@ def compare_list(search: ErasureSearch, request: ErasureListRequest) -> ListComp
         untold=len({*due, *by_hand}),
     )
     if not spellings or version.hex() not in target.versions:
-        return ListComparison(backlog, ErasureListResponse())
+        is_unmatched = bool(target.versions and request.people and backlog.attempt_numbers) and not received
+        return ListComparison(backlog, ErasureListResponse(is_unmatched=is_unmatched))
     if backlog.is_waiting and len(due) > target.confirmed_people:
         return ListComparison(backlog, ErasureListResponse(waiting=len(due)))
     positions: dict[str, list[int]] = {}
@@ -202,9 +204,12 @@ def require_notice(core: CoalitionCore, request: NoticeFileRequest) -> Notice:
     """Return the planned notice that a request is about, unless the request describes another file."""
     parse_hex_id(request.sha256, "sha256")
     for notice in list_notices(core, request.recipient):
-        is_same_file = notice.rows == request.rows and notice.sha256 in ("", request.sha256)
+        is_same_file = (notice.rows, notice.sha256) == (request.rows, request.sha256)
+        if notice.status == "planned":
+            # Two spellings of an ID can be equal, so the file may have fewer rows.
+            is_same_file = 0 < request.rows <= notice.rows
         if notice.number == request.number and notice.version and is_same_file:
-            return replace(notice, sha256=request.sha256)
+            return replace(notice, rows=request.rows, sha256=request.sha256)
     raise RequestRefusedError("form_invalid", "The node hasn't planned this erasure notice.", 422)
 
 
@@ -212,8 +217,8 @@ def begin_notice(core: CoalitionCore, key: str, notice: Notice, version: Version
     """Run a notice's last check, durably save that it may be sent from now on, and return the observation's ID."""
     require_recipient(core, key)
     require_target(core, key, notice.destination, version)
-    if find_started_attempt(core, version) is None:
-        message = "The file that the erasure notice accompanies hasn't passed its last check."
+    if find_started_attempt(core, version) is None or find_delivery(core, version) is not None:
+        message = "The file that the erasure notice accompanies hasn't passed its last check, or has been delivered."
         raise RequestRefusedError("form_invalid", message, 422)
     return (
         _sign_status(core, key, notice, version, "unconfirmed")

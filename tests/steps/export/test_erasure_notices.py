@@ -95,7 +95,7 @@ def test_large_notice_waits_for_a_confirmation_while_the_feed_continues(shop):
     assert send(shop, 2, status=75) == {"exports/members": "delivered", "erasures": "waiting"}
     shop.node.comity("export", "--recipient", "rxco", "--confirm-erasures", 4, status=75)
     assert not list(OUT.glob("erase_*"))
-    apply_advice(shop, list_problems(shop)["rxco (notice)"], "--date", "2030-01-03")
+    apply_advice(shop, list_problems(shop)["rxco (notice)"], "--yes", "--date", "2030-01-03")
     assert (read_notice(3), list_problems(shop)) == ({"id": PEOPLE[:5]}, {})
 
 
@@ -204,6 +204,7 @@ def test_node_refuses_a_notice_that_it_did_not_plan_or_that_goes_elsewhere(shop,
     send(shop, 1)
     write_ids(PEOPLE[1:], PEOPLE[:1])
     codes = []
+    requests = []
 
     def record_refusal(function, *arguments):
         with pytest.raises(NodeError) as caught:
@@ -215,11 +216,14 @@ def test_node_refuses_a_notice_that_it_did_not_plan_or_that_goes_elsewhere(shop,
             record_refusal(check_notice, client, replace(request, rows=2))
             record_refusal(check_notice, client, replace(request, number=9))
             record_refusal(confirm_notice, client, request)
+        requests.append(request)
         return check_notice(client, request)
 
     monkeypatch.setattr(delivery, "check_notice", check_variants)
     feeds = shop.node.comity("export", "--recipient", "rxco")["feeds"]
-    assert codes == ["form_invalid"] * 3
+    # A delivered file can't carry a later notice.
+    record_refusal(check_notice, shop.node.bridge, requests[-1])
+    assert codes == ["form_invalid"] * 4
 
     other, own = (each.entry for each in read_recipients(shop).recipients)
     version = feeds[0]["version"]["record"]
