@@ -520,7 +520,8 @@ class GovernedStep(StepLifecycle):
             self.should_verify_input(step_input.asset) for step_input in self.request.inputs
         )
         input_kinds = self.classify_inputs(unread="unhashed")
-        for name in self._list_sibling_inputs(context):
+        outdated_views = self.dbt.list_outdated_views() if self.dbt is not None else []
+        for name in (*self._list_sibling_inputs(context), *outdated_views):
             input_kinds[name] = "hash_on_read"
         self.start(
             starting, input_kinds=input_kinds, has_read=has_verified_inputs, is_continuation=may_reuse_start

@@ -92,6 +92,8 @@ class InputRelation:
     """The reasons to think that the data was written after this version's record."""
     is_valid: bool = False
     """Whether the version is still in `relation`, isn't blocked, and meets the current policy. Needs `with_permits`."""
+    column_classes: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
+    """The classes of each column in the version's record. Needs `with_permits`."""
     rows: int = 0
     """If the version is a view, the row count in its record. The remaining fields are also set only for a view."""
     columns: list[str] = field(default_factory=list[str])
@@ -99,6 +101,8 @@ class InputRelation:
     """As in `RelationBuild`."""
     view_sources: list[str] = field(default_factory=list[str])
     """The IDs of the assets that the view reads directly."""
+    has_unrecorded_source: bool = False
+    """Whether a `view_source` gap is due to a partitioned source, or a write without a record. Needs `with_gaps`."""
 
     def find_generation(self, relation: Relation) -> int:
         """Return the version that a reader of `relation` can cite, or 0 if there is none."""

@@ -262,6 +262,14 @@ def list_view_sources(core: CoalitionCore, version: Version, known: KnownWrites)
     return assets
 
 
+def has_unrecorded_source(core: CoalitionCore, view: Version) -> bool:
+    """Check whether a view has a changed source whose rows no unpartitioned record describes."""
+    for asset, change in _iter_changed_sources(core, view, NO_KNOWN_WRITES):
+        if change != "view_source" or not list_latest_versions(core, asset, "", view.header.realm):
+            return True
+    return False
+
+
 def is_known_view(core: CoalitionCore, version: Version) -> bool:
     return find_declared_sources(core, version) is not None
 
@@ -354,7 +362,7 @@ def _iter_remeasured_versions(core: CoalitionCore, version: Version) -> Iterator
 
     Such an adoption changes nothing for the views downstream, which already showed those rows.
     """
-    if version.body.previous is None or not is_known_view(core, version):
+    if not is_known_view(core, version):
         return
     while version.body.previous is not None and is_adopted(core, version.body):
         replaced = core.record_set.get(version.body.previous, MaterializationRecord)

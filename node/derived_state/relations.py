@@ -36,6 +36,7 @@ from comity.node.derived_state.record_gaps import (
     find_declared_sources,
     find_record_gaps,
     has_record_gap,
+    has_unrecorded_source,
     is_known_view,
 )
 from comity.node.derived_state.replaced_versions import ReplacedVersion
@@ -212,6 +213,7 @@ class RelationIndex:
             permits=list(_iter_permits(latest)) if with_permits else [],
             gaps=[gap.kind for gap in find_record_gaps(*latest.records[0])] if with_gaps else [],
             is_valid=with_permits and current is not None and _is_equivalent(latest, latest),
+            column_classes=_index_column_classes(latest) if with_permits else {},
         )
         if (sources := find_declared_sources(*latest.records[0])) is None:
             return described
@@ -221,6 +223,8 @@ class RelationIndex:
             columns=list(map(unescape_column_name, latest.body.content.columns)),
             view_definition=current.view_definition if current else "",
             view_sources=list(sources),
+            has_unrecorded_source="view_source" in described.gaps
+            and has_unrecorded_source(*latest.records[0]),
         )
 
     def _list_writes(self) -> list[RelationWrite]:
@@ -307,6 +311,14 @@ def _list_column_classes(version: ReplacedVersion, columns: Sequence[str]) -> se
         for column, labels in labels_by_column.items():
             pairs.update((column, label[0]) for label in labels if label[0] != PLAIN)
     return pairs
+
+
+def _index_column_classes(version: ReplacedVersion) -> dict[str, list[str]]:
+    columns = version.body.content.columns
+    classes: dict[str, list[str]] = {name: [] for name in columns}
+    for name, data_class in sorted(_list_column_classes(version, columns)):
+        classes[name].append(data_class)
+    return {unescape_column_name(name): found for name, found in classes.items()}
 
 
 def _iter_permits(version: ReplacedVersion) -> Iterator[PermittedOutput]:

@@ -1,42 +1,27 @@
 """Finds the unselected views whose rows no longer match their records, and decides whether they can be adopted.
 
-Loading a source outside Comity creates no version, but changes the rows of the views over it. A model that reads such a
-view must not cite the view's old record, so the step first records the view again (see `steps/dbt/view_adoption.py`).
+A view's rows change if its source is rebuilt, or loaded outside Comity. A model that reads such a view must not cite
+the view's old record, so the step first records the view again (see `steps/dbt/view_adoption.py`).
 """
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Iterable
-from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
-from comity.libraries.sql_tracing.dbt_manifest import list_direct_inputs
-from comity.node.client import CodedReason
+from comity.libraries.sql_tracing.dbt_manifest import list_direct_inputs, read_dbt_columns
+from comity.node.client import CodedReason, ColumnAnnotationSpec
 from comity.node.client.relation_schemas import InputRelation
+from comity.node.client.step_schemas import replace_column_sources
 from comity.node.client.stored_data_schemas import RelationBuild
 from comity.steps.dbt.model import DbtModel
+from comity.steps.dbt.model_tracer import ModelTracer
 from comity.steps.dbt.plan import DbtPlan, ModelResult
 from comity.steps.dbt.relation_content import hash_model_table
-from comity.steps.engines.engine_base import EngineFailedError
-
-
-def digest_view_definition(model: DbtModel) -> str:
-    """Return a digest of the query that DuckDB or PostgreSQL stores for a view, or `""` if that is unknown."""
-    if model.materialized != "view" or not model.is_local:
-        return ""
-    engine = model.engine
-    if model.dialect == "postgres":
-        query = f"select pg_get_viewdef(to_regclass({engine.quote_literal(model.name)}))"
-    else:
-        names = ", ".join(f"lower({engine.quote_literal(name)})" for name in model.catalog_name)
-        columns = "lower(database_name), lower(schema_name), lower(view_name)"
-        query = f"select sql from duckdb_views() where ({columns}) = ({names})"
-    with suppress(EngineFailedError), engine.translate_errors(f"Cannot read {model.name}"):
-        for (definition,) in engine.run(query):
-            return hashlib.sha256(definition.encode()).hexdigest() if definition else ""
-    return ""
+from comity.steps.dbt.stored_views import digest_view_definition, trace_stored_query
+from comity.steps.dbt.view_records import has_rebuilt_source, list_source_names
+from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion
 
 
 def list_read_views(plan: DbtPlan, manifest: Any, readers: Iterable[str]) -> list[str]:
@@ -47,38 +32,86 @@ def list_read_views(plan: DbtPlan, manifest: Any, readers: Iterable[str]) -> lis
     parents = set[str]()
     for reader in readers:
         parents.update(list_direct_inputs(manifest.flat_graph, reader))
-    nodes = filter(None, map(manifest.nodes.get, sorted(parents & plan.inputs.keys())))
-    return [node.unique_id for node in nodes if node.config.materialized == "view"]
+    views = list[str]()
+    for node in filter(None, map(manifest.nodes.get, sorted(parents & plan.inputs.keys()))):
+        if node.config.materialized == "view" or has_rebuilt_source(plan.inputs[node.unique_id][0]):
+            views.append(node.unique_id)
+    return views
 
 
-def measure_changed_view(plan: DbtPlan, view: DbtModel) -> ModelResult | None:
-    """Return a view's current content if it differs from its record. The view must have an open connection."""
-    recorded = plan.inputs[view.id][0]
-    # A record without a hash or a row count says nothing about the rows, and reading such a view may have side effects.
-    if not (recorded.digest or recorded.rows) or recorded.is_elsewhere(view.relation):
-        return None
-    content = hash_model_table(view, should_hash=bool(recorded.digest))
+def measure_changed_views(
+    plan: DbtPlan, manifest: Any, adapter: Any, keys: Iterable[str]
+) -> list[ModelResult]:
+    """Return the content of the views that differ from their records, each after the outdated views that it reads.
+
+    The adapter must have an open connection.
+    """
+    ids = {name: key for key, name in plan.names.items() if key in manifest.nodes}
+    changed = dict[str, ModelResult]()
+
+    def add_outdated_sources(reader: InputRelation) -> None:
+        for name in list_source_names(reader):
+            source = plan.view_records.get(name)
+            if source and name in ids and ids[name] not in changed and has_rebuilt_source(source):
+                add_outdated_sources(source)
+                changed[ids[name]] = _describe_view(plan, manifest, *measure(ids[name], source))
+
+    def measure(key: str, recorded: InputRelation) -> tuple[DbtModel, MeasuredVersion | None]:
+        view = DbtModel(adapter, manifest.nodes[key], {})
+        if recorded.is_elsewhere(view.relation):
+            return view, None
+        return view, hash_model_table(view, should_hash=bool(recorded.digest))
+
+    for key in keys:
+        recorded = plan.inputs[key][0]
+        # A record without a hash or a row count says nothing about the rows, and a read may have side effects.
+        if key in changed or not (recorded.digest or recorded.rows):
+            continue
+        view, content = measure(key, recorded)
+        if content is None:
+            # The node has accepted an outdated record only because the step promised to compare its hash.
+            is_same = not has_rebuilt_source(recorded)
+        else:
+            is_same = content.digest == recorded.digest if recorded.digest else content.rows == recorded.rows
+        if not is_same:
+            add_outdated_sources(recorded)
+            changed[key] = _describe_view(plan, manifest, view, content)
+    return list(changed.values())
+
+
+def _describe_view(
+    plan: DbtPlan, manifest: Any, view: DbtModel, content: MeasuredVersion | None
+) -> ModelResult:
+    """Describe a view for its new record. The result has no `build` if the view couldn't be measured."""
     if content is None:
-        return None
-    is_same = content.digest == recorded.digest if recorded.digest else content.rows == recorded.rows
-    if is_same:
-        return None
+        return ModelResult.from_content(view.id, UNBOUND)
     with view.read_committed_state():
         definition = digest_view_definition(view)
+        traced = trace_stored_query(view, list(content.columns))
+    sources = ModelTracer(plan, manifest).describe(view, traced).columns if traced else []
+    declared = read_dbt_columns(manifest.flat_graph, view.id, with_sources=False).classes
+    classes = [ColumnAnnotationSpec(name, [declared[name]]) for name in declared]
     untraced_keys = plan.relations.untraced_keys.get(view.id)
-    build = RelationBuild(view.relation, view.id, untraced_keys=untraced_keys, view_definition=definition)
-    return replace(ModelResult.from_content(view.id, content), dataset=view.dataset, build=build)
+    return replace(
+        ModelResult.from_content(view.id, content),
+        dataset=view.dataset,
+        build=RelationBuild(view.relation, view.id, untraced_keys=untraced_keys, view_definition=definition),
+        column_notes=replace_column_sources(classes, sources),
+    )
 
 
 def explain_unadoptable_view(recorded: InputRelation, measured: ModelResult) -> str:
-    """Explain why only a build can record a changed view, or return an empty string if it can be adopted."""
-    if recorded.is_protected or recorded.restrictions:
+    """Explain why only a build can record a changed view, or return an empty string if measuring it is enough."""
+    # A record that lists the sources' new versions inherits their rules and classes, which an adoption can't.
+    cites_sources = has_rebuilt_source(recorded)
+    if not cites_sources and (recorded.is_protected or recorded.restrictions):
         return "Only a build can check that its rules still hold."
-    if recorded.gaps:
+    if not cites_sources and recorded.gaps:
         return "It may have been written since that record, or one of its sources has a newer version."
     if measured.build is None or not recorded.view_definition:
         return "Comity can't tell whether it still has the recorded query."
-    if measured.build.view_definition != recorded.view_definition or measured.columns != recorded.columns:
+    has_columns = cites_sources or measured.columns == recorded.columns
+    if measured.build.view_definition != recorded.view_definition or not has_columns:
         return "Its query or its columns have changed too."
     return ""
 

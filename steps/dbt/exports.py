@@ -79,7 +79,8 @@ def record_audit_mode_columns(plan: DbtPlan, predictor: RefusalPredictor, model:
         with contextlib.suppress(Exception), model.read_committed_state():
             returned = describe_query_columns(model.engine, model.stored_rows, permitted)
             keys = sorted(model.key_columns)
-    refusal = predictor.predict(model)
+    exposure = predictor.check_export_views(model)
+    refusal = predictor.predict(model) or exposure
     copies = predictor.find_copies(model)
     if returned or refusal or copies:
         with contextlib.suppress(OSError):

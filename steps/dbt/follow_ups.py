@@ -59,22 +59,18 @@ class FollowUpRequest:
     """A dbt process's request for the changes to its plan since `revision`.
 
     If `traced` has models, keyed by unique ID, the step first requests a follow-up decision with their sources.
-    `changed_views` has the current content of the inputs that the step must record again before any model is built.
-    `exports` has the unique IDs of the unselected exports whose recorded permits dbt needs.
+    `changed_views` has the current content of the views that the step must record again before any model is built,
+    with sources before their readers.
     """
 
     revision: int
     traced: SourcesByModel
     changed_views: list[ModelResult] = field(default_factory=list[ModelResult])
-    exports: list[str] = field(default_factory=list[str])
 
 
 @dataclass(frozen=True, slots=True)
 class FollowUpResponse:
-    """What follow-up decisions have changed in a `DbtPlan`. Each field is as in that class.
-
-    The response to a request for `exports` has only their permits, in `models`.
-    """
+    """What follow-up decisions have changed in a `DbtPlan`. Each field is as in that class."""
 
     revision: int
     models: dict[str, PermittedOutput] = field(default_factory=dict[str, PermittedOutput])

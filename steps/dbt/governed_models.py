@@ -22,7 +22,8 @@ from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.dbt import error_hints
 from comity.steps.dbt.backups import list_backups, require_private_backups
 from comity.steps.dbt.built_relation import open_relation
-from comity.steps.dbt.changed_views import list_read_views, measure_changed_view
+from comity.steps.dbt.changed_views import list_read_views, measure_changed_views
+from comity.steps.dbt.dbt_log import log_to_dbt
 from comity.steps.dbt.error_hints import BuiltColumns
 from comity.steps.dbt.existing_relation import (
     StoredQuery,
@@ -31,7 +32,7 @@ from comity.steps.dbt.existing_relation import (
     require_permitted_existing_rows,
 )
 from comity.steps.dbt.exports import describe_model_columns, require_no_pii_in_query
-from comity.steps.dbt.exposed_views import drop_if_exposing, list_exposing_views
+from comity.steps.dbt.exposed_views import ExposedViews
 from comity.steps.dbt.follow_ups import FollowUpRequest, FollowUpResponse, SourcesByModel
 from comity.steps.dbt.input_versions import InputVersions
 from comity.steps.dbt.kept_tables import require_current_rows
@@ -149,6 +150,7 @@ class PermitEnforcer:
         self._sources = SourceFileCheck(plan.sources)
         self._rules = RelationRules(plan.relations, plan.defined_assets)
         self._untraced = UntracedValues(plan)
+        self._exposed = ExposedViews(plan, None, self._untraced, self._self_test)
         self._graph: Mapping[str, Any] = {}
         self._undeclared_exports = UndeclaredExports(plan)
         self._manifest: Any = None
@@ -169,6 +171,7 @@ class PermitEnforcer:
         self._tracer = ModelTracer(self._plan, manifest)
         self._inputs = InputVersions(self._plan, manifest)
         self._untraced = UntracedValues(self._plan, manifest)
+        self._exposed = ExposedViews(self._plan, manifest, self._untraced, self._self_test)
         self._undeclared_exports = UndeclaredExports(self._plan, manifest)
         self._plan.stopped.update(find_unapproved_variables(self._plan, manifest))
         self._plan.stopped.update(find_mistyped_classes(self._plan, manifest))
@@ -191,16 +194,21 @@ class PermitEnforcer:
     def on_before_models(self, adapter: Any, selected: Iterable[str]) -> None:
         """Have the step record the unselected views whose rows have changed, or else stop their readers."""
         readers = (self._plan.models.keys() & selected) - self._plan.stopped.keys()
-        changed = list[ModelResult]()
-        for key in list_read_views(self._plan, self._manifest, readers):
-            with adapter.connection_named("comity"):
-                view = DbtModel(adapter, self._manifest.nodes[key], {})
-                changed += filter(None, [measure_changed_view(self._plan, view)])
+        if not (views := list_read_views(self._plan, self._manifest, readers)):
+            return
+        with adapter.connection_named("comity"):
+            changed = measure_changed_views(self._plan, self._manifest, adapter, views)
         if not changed:
             return
         request = FollowUpRequest(self._plan.revision, {}, changed)
         response = self._follow_up(request) if self._follow_up is not None else None
         self._plan.stopped.update(response.stopped if response else dict.fromkeys(readers, _STEP_ENDED))
+
+    def on_after_models(self, adapter: Any) -> None:
+        """Drop the selected export views that dbt didn't build, if they expose the rows of a model that it did."""
+        built = [key for key, result in self._results.read_latest().items() if result.problem is None]
+        for warning in self._exposed.check_unbuilt_views(adapter, built):
+            log_to_dbt(warning)
 
     def on_before_build(self, model: DbtModel) -> None:
         """Restrict a model's query to its permit before dbt builds it.
@@ -271,6 +279,7 @@ class PermitEnforcer:
             if model.has_pre_hooks:
                 self._check_before_pre_hooks(model, permitted)
             self._restrict_query(model, permitted)
+            self._exposed.require_safe_build(model, self._plan.models[model.id])
             stored_query.compare_unrecorded_query()
         except UnwritableError as exc:
             may_ask = (
@@ -445,23 +454,15 @@ class PermitEnforcer:
             state.warnings.append(f"{with_values.asset}: {cause.message}")
         self._report_build(model, self._check_with_follow_ups(model))
 
-    def _check_exposing_views(self, model: DbtModel, *, has_copies: bool) -> None:
-        """Drop the export views that show a built model's copies of personal values."""
-        if not self._untraced.has_untraced_values(model):
-            return
-        views = list_exposing_views(self._plan, self._manifest, model)
-        permits = self._plan.models
-        unselected = [view.id for view in views if view.id not in permits]
-        if unselected and self._follow_up is not None:
-            response = self._follow_up(FollowUpRequest(self._plan.revision, {}, exports=unselected))
-            permits = permits | (response.models if response else {})
-        problems = list[CodedReason]()
-        for view in views:
-            if view.id in unselected:
-                problems += filter(None, [drop_if_exposing(self._untraced, view, permits.get(view.id))])
-            # A selected export fails in its own build, unless dbt skips it, for example after a failed test.
-            elif has_copies and (cause := drop_if_exposing(self._untraced, view, permits[view.id])):
-                self._states[model.id].warnings.append(cause.message)
+    def _check_exposing_views(
+        self, model: DbtModel, undeclared: Sequence[ColumnAnnotationSpec] = (), *, has_copies: bool = False
+    ) -> None:
+        """Drop the export views that expose a built model's rows, and refuse the model if one isn't selected."""
+        permitted = self._plan.models[model.id]
+        problems, warnings = self._exposed.check_built_model(
+            model, permitted, undeclared, has_copies=has_copies
+        )
+        self._states[model.id].warnings += warnings
         if problems:
             self._results.append_replaced_model(model.id)
             others = [problem.message for problem in problems[1:]]
@@ -472,6 +473,7 @@ class PermitEnforcer:
             try:
                 return self._check_built_model(model)
             except UndeclaredSourcesError as exc:
+                self._check_exposing_views(model, exc.columns)
                 self._declare_built_columns(model, exc)
 
     def _check_built_model(self, model: DbtModel) -> MeasuredVersion:

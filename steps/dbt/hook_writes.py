@@ -85,8 +85,8 @@ class _WriteCheck:
             if export in self.enforced:
                 raise get_dbt_error_class()(f"Comity: {cause.message}")
             # The model that runs the statement would fail. The report has no entry for a project's hook.
-            is_audited = running is not None and running.unique_id in self._audited
-            results.append_predicted_write(running.unique_id if is_audited else export, cause)
+            key = running.unique_id if running is not None and running.unique_id in self._audited else export
+            results.append_predicted_write(key, cause)
         return original()
 
     def _iter_writes(self, sql: str, running: Any) -> Iterator[tuple[str, Any]]:

@@ -18,7 +18,7 @@ from comity.steps.dbt.changed_views import (
     describe_changed_view,
     explain_unadoptable_view,
     list_read_views,
-    measure_changed_view,
+    measure_changed_views,
 )
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.plan import DbtPlan
@@ -31,6 +31,7 @@ from comity.steps.dbt.relations import (
     point_node_at,
     resolve_attached_relation,
 )
+from comity.steps.dbt.view_records import has_rebuilt_source
 from comity.steps.tables.formats import UnwritableError, build_unwritable_error
 
 
@@ -101,17 +102,18 @@ class InputVersions:
                 fix = f"Select {node.name} and any intermediate views in the same run."
                 raise build_unwritable_error("content_changed", problem, fix)
             for recorded in self._plan.inputs.get(parent, ()):
-                if BLOCKING_GAPS.isdisjoint(recorded.gaps):
+                if BLOCKING_GAPS.isdisjoint(recorded.gaps) or has_rebuilt_source(recorded):
                     continue
                 if not recorded.digest or self._hash_table(model.adapter, node, relation) != recorded.digest:
                     problem = f"{recorded.asset} may have changed since its record."
                     raise build_unwritable_error(
                         "content_changed", problem, f"Select {recorded.asset} in the same run."
                     )
-        for key in list_read_views(self._plan, self._manifest, [model.id]):
-            recorded = self._plan.inputs[key][0]
-            changed = measure_changed_view(self._plan, DbtModel(model.adapter, self._manifest.nodes[key], {}))
-            if changed and (reason := explain_unadoptable_view(recorded, changed)):
+        views = list_read_views(self._plan, self._manifest, [model.id])
+        for changed in measure_changed_views(self._plan, self._manifest, model.adapter, views):
+            inputs = self._plan.inputs.get(changed.model)
+            recorded = inputs[0] if inputs else self._plan.view_records[self._plan.names[changed.model]]
+            if reason := explain_unadoptable_view(recorded, changed):
                 raise UnwritableError(describe_changed_view(recorded.asset, reason))
 
     def _list_view_sources(self, unique_id: str) -> set[str]:

@@ -127,6 +127,10 @@ class ModelEnforcer(Protocol):
         """Check the inputs of the selected nodes. The `on-run-start` hooks have run, but no node has."""
         ...
 
+    def on_after_models(self, adapter: Any) -> None:
+        """Check what the run has left unbuilt. All nodes have finished, but the `on-run-end` hooks haven't run."""
+        ...
+
     def on_before_test(self, test: DbtModel) -> None:
         """Raise an error if a test must not run."""
         ...
@@ -401,11 +405,19 @@ def install_enforcement_hooks(enforcer: ModelEnforcer) -> None:
         functools.partial(_report_canceled_node, enforcer),
     )
     patch_method(run.RunTask, "before_run", check_inputs)
+    patch_method(run.RunTask, "after_run", functools.partial(_check_unbuilt_models, enforcer))
     patch_method(run.ModelRunner, "_execute_model", build_model)
     patch_method(run.MicrobatchBatchRunner, "_execute_model", build_model)
     patch_method(run.MicrobatchModelRunner, "execute", build_batches)
     if hasattr(run.ModelRunner, _LATEST_VIEW_METHOD):
         patch_method(run.ModelRunner, _LATEST_VIEW_METHOD, _check_latest_view_name)
+
+
+def _check_unbuilt_models(
+    enforcer: ModelEnforcer, original: Callable[[], Any], arguments: Mapping[str, Any]
+) -> Any:
+    enforcer.on_after_models(get_task_adapter(arguments["self"]))
+    return original()
 
 
 def _check_bypassed_table(enforcer: ModelEnforcer, runner: Any) -> str:

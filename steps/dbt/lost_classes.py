@@ -77,7 +77,7 @@ def withhold_derived_columns(
     if (
         permitted.classed
         and not permitted.columns
-        and (tracer.is_remembered(model) or model.may_hide_renamed_columns or model.reads_itself)
+        and (tracer.may_have_outdated_lineage(model) or model.may_hide_renamed_columns or model.reads_itself)
     ):
         # A source has no record, so its columns get their classes from the names that the policy lists for this model.
         permitted = replace(permitted, classed=[replace(keys, read=keys.made) for keys in permitted.classed])

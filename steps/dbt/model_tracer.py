@@ -19,7 +19,11 @@ from typing import Any
 import msgspec
 
 from comity.libraries.sql_tracing.columns import ALL_COLUMNS, SqlSources, split_source
-from comity.libraries.sql_tracing.dbt_manifest import add_snapshot_sources, list_direct_inputs
+from comity.libraries.sql_tracing.dbt_manifest import (
+    add_snapshot_sources,
+    hash_model_code,
+    list_direct_inputs,
+)
 from comity.libraries.sql_tracing.dbt_support import STANDARD_MATERIALIZATIONS
 from comity.libraries.sql_tracing.sources import trace_column_sources
 from comity.node.client import ColumnAnnotationSpec
@@ -198,9 +202,15 @@ class ModelTracer:
         # The names depend on the permit, so the next build has to trace the model again.
         return ModelLineage(model.id, notes)
 
-    def is_remembered(self, model: DbtModel) -> bool:
-        """Check whether the intent declares an earlier build's lineage, which may be outdated, for a model."""
-        return model.id in self._plan.lineage
+    def may_have_outdated_lineage(self, model: DbtModel) -> bool:
+        """Check whether the intent declares an earlier build's lineage for a model, or a forecast of other code.
+
+        Dagster makes its forecast from a manifest, which can be older than the files that dbt has parsed.
+        """
+        if model.id in self._plan.lineage:
+            return True
+        code = self._plan.codes.get(model.id)
+        return bool(code and self._manifest) and code != hash_model_code(self._manifest.flat_graph, model.id)
 
     def find_outdated_columns(
         self, model: DbtModel, lineage: ModelLineage, is_derived: Callable[[ColumnAnnotationSpec], bool]

@@ -66,11 +66,15 @@ class DbtPlan:
         guard: With `in_audit_mode`, what identifies the models that dbt must still refuse to build.
         names: The asset names of the models that the step builds or reads, keyed by unique ID.
         lineage: What the node remembers about each model's compiled SQL, keyed by unique ID.
+        codes: The digest of the code from which each model's lineage was forecast, keyed by unique ID.
         revision: The number of follow-up decisions under which the step has continued.
         channel: The socket at which a Dagster step accepts requests for follow-up decisions, if there is one.
         predicted: With `in_audit_mode`, the permit that each model would get, keyed by unique ID.
         roles: Whether each of the project's models is an export, keyed by unique ID.
         approved: Under Dagster, the unique IDs of the models that need an approval.
+        view_records: The latest records of the export views and outdated input views, and of the assets behind them,
+            keyed by asset name.
+        reads: If an export view shows one of the step's models, the assets that each model reads, keyed by asset name.
     """
 
     models: dict[str, PermittedOutput]
@@ -89,11 +93,14 @@ class DbtPlan:
     guard: DbtGuard | None = None
     names: dict[str, str] = field(default_factory=dict[str, str])
     lineage: dict[str, ModelLineage] = field(default_factory=dict[str, ModelLineage])
+    codes: dict[str, str] = field(default_factory=dict[str, str])
     revision: int = 0
     channel: str = ""
     predicted: dict[str, PermittedOutput] = field(default_factory=dict[str, PermittedOutput])
     roles: dict[str, ExportRole] = field(default_factory=dict[str, ExportRole])
     approved: list[str] = field(default_factory=list[str])
+    view_records: dict[str, InputRelation] = field(default_factory=dict[str, InputRelation])
+    reads: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,6 +128,7 @@ class ModelResult:
         predicted_refusal: In audit mode, why the model would be refused under its predicted permit.
         key_columns: In audit mode, the columns by which dbt matches new rows with existing ones.
         copies: In audit mode, the annotations for the columns into which untraced code has copied personal values.
+        column_notes: For a view that was measured instead of built, its columns' sources and declared classes.
     """
 
     model: str
@@ -145,6 +153,7 @@ class ModelResult:
     predicted_refusal: CodedReason | None = None
     key_columns: list[str] = field(default_factory=list[str])
     copies: list[ColumnAnnotationSpec] = field(default_factory=list[ColumnAnnotationSpec])
+    column_notes: list[ColumnAnnotationSpec] = field(default_factory=list[ColumnAnnotationSpec])
 
     @staticmethod
     def from_content(model: str, content: MeasuredVersion) -> ModelResult:

@@ -2,7 +2,7 @@
 
 The step asks the node for the permits that it would get. After dbt has built a model, the dbt process runs the checks
 of an enforced build on it, and the step reports the refusal to the node. Nothing here raises an error or changes a
-table.
+table, except that an enforced export's view is dropped if it exposes the new rows.
 """
 
 from __future__ import annotations
@@ -32,13 +32,16 @@ from comity.protocol.decision_inputs.column_classes import filter_listed_columns
 from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.dbt.backups import require_private_backups
 from comity.steps.dbt.constraints import require_constraints_met
+from comity.steps.dbt.dbt_log import log_to_dbt
 from comity.steps.dbt.existing_relation import StoredQuery, require_no_withheld_values
+from comity.steps.dbt.exposed_views import ExposedViews
 from comity.steps.dbt.follow_ups import declare_columns
 from comity.steps.dbt.input_versions import InputVersions
 from comity.steps.dbt.kept_tables import require_current_rows
-from comity.steps.dbt.lost_classes import is_unrestricted
+from comity.steps.dbt.lost_classes import UndeclaredSourcesError, is_unrestricted, withhold_derived_columns
 from comity.steps.dbt.materializations import require_checkable_query, require_checkable_result
 from comity.steps.dbt.model import DbtModel
+from comity.steps.dbt.model_tracer import ModelTracer
 from comity.steps.dbt.plain_sql import PlainSql
 from comity.steps.dbt.plan import DbtPlan, ModelResultsFile
 from comity.steps.dbt.relation_rules import RelationRules
@@ -190,6 +193,29 @@ class RefusalPredictor:
         self._inputs = InputVersions(replace(plan, models=plan.predicted), manifest)
         self._self_test = _ReadOnlySelfTest()
         self._untraced = UntracedValues(plan, manifest)
+        self._tracer = ModelTracer(plan, manifest)
+        self._exposed = ExposedViews(plan, manifest, self._untraced, self._self_test)
+
+    def check_export_views(self, model: DbtModel) -> CodedReason | None:
+        """Drop the enforced export views that expose a built model's rows, and return the model's predicted refusal."""
+        permitted = self._plan.predicted.get(model.id)
+        if permitted is None or not self._exposed.is_shown(model):
+            return None
+        undeclared = list[ColumnAnnotationSpec]()
+        built = _BuiltModel(model.adapter, model.node, model.context)
+        with suppress(Exception), built.read_committed_state():
+            try:
+                columns = built.find_table_columns(built.stored_rows) or []
+                withhold_derived_columns(built, permitted, self._tracer, columns)
+            except UndeclaredSourcesError as exc:
+                undeclared = exc.columns
+        # No error may fail a build in audit mode.
+        with suppress(Exception):
+            problems, _ = self._exposed.check_built_model(built, permitted, undeclared)
+            for problem in problems:
+                log_to_dbt(problem.message)
+            return next(iter(problems), None)
+        return None
 
     def predict(self, model: DbtModel) -> CodedReason | None:
         """Return the reason why a model's next build would be refused under its predicted permit, if there is one."""

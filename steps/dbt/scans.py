@@ -17,12 +17,12 @@ from comity.protocol.bodies.engine_media_types import (
     is_engine_table,
 )
 from comity.steps.dbt.built_relation import BuiltRelation
-from comity.steps.dbt.changed_views import digest_view_definition
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.plan import ModelResult
 from comity.steps.dbt.relation_content import measure_relation
 from comity.steps.dbt.relation_rules import describe_build
 from comity.steps.dbt.self_test import HASH, SEARCH, SelfTest
+from comity.steps.dbt.stored_views import digest_view_definition
 from comity.steps.enforcement.column_names import find_allowed_columns
 from comity.steps.enforcement.obligations import needs_pii_scan
 from comity.steps.engines.exports import has_text_to_scan, require_scan_support

@@ -9,7 +9,7 @@ import sys
 import threading
 import weakref
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -43,6 +43,7 @@ from comity.steps.dbt.follow_ups import (
 from comity.steps.dbt.plan import DbtGuard, DbtPlan, ModelResult, ModelResultsFile, write_plan
 from comity.steps.dbt.remembered_lineage import fetch_model_lineage, list_model_codes, save_model_lineage
 from comity.steps.dbt.view_adoption import adopt_views
+from comity.steps.dbt.view_records import fetch_records_behind, has_rebuilt_source, list_source_names
 from comity.steps.lifecycle.errors import StepError, StepRefused, translate_node_error
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.node_access.retrying_client import RetryingClient
@@ -114,7 +115,7 @@ class StepPlan:
         `defined` has the unique ID of each of the project's models, keyed by asset name.
         """
         read = self._list_read_models(step.request, defined)
-        request = RelationsRequest(list(self.ids), read, defined=list(defined))
+        request = RelationsRequest(list(self.ids), read, defined=list(defined), with_gaps=True)
         self._set_relations(fetch_step_relations(step, request), defined)
         self.plan = replace(
             self.plan,
@@ -122,6 +123,31 @@ class StepPlan:
             names={model: name for name, model in defined.items()},
             is_preview=bool(step.response.apart),
         )
+        self._load_view_records(partial(fetch_step_relations, step), step.request, defined)
+        for recorded in self.plan.view_records.values():
+            recorded.permits[:] = map(step.exports.apply_local_settings, recorded.permits)
+
+    def _load_view_records(
+        self,
+        fetch: Callable[[RelationsRequest], RelationsResponse],
+        request: StepRequest,
+        defined: Mapping[str, str],
+    ) -> None:
+        """Add to the plan the records that dbt needs in order to check the views that it doesn't build."""
+        exports = [name for name, model in defined.items() if model in self.plan.relations.export_relations]
+        records = fetch_records_behind(fetch, [*exports, *self.list_outdated_views()])
+        reads = dict[str, list[str]]()
+        if any(not self.ids.keys().isdisjoint(list_source_names(each)) for each in records.values()):
+            inputs = sorted({spec.asset for spec in request.inputs})
+            reads = {spec.asset: inputs if spec.reads is None else spec.reads for spec in request.outputs}
+            records |= fetch_records_behind(fetch, set(inputs) - records.keys())
+        self.plan = replace(self.plan, view_records=records, reads=reads)
+
+    def list_outdated_views(self) -> list[str]:
+        """Return the input views with a rebuilt source, which dbt hashes before it builds any model."""
+        if self.plan.is_preview:
+            return []
+        return [first.asset for first, *_ in self.plan.inputs.values() if has_rebuilt_source(first)]
 
     def load_relations_in_audit_mode(
         self, client: NodeClient, step: StepRequest, defined: Mapping[str, str], preview: str
@@ -129,11 +155,15 @@ class StepPlan:
         """Load the part of `load_relations` that predictions need, without waiting for the node."""
         with suppress(NodeError):
             read = [] if preview else self._list_read_models(step, defined)
-            request = RelationsRequest(inputs=read, realm=preview, defined=list(defined), with_gaps=True)
-            known = fetch_relations(RetryingClient(client, 0.0), request)
+            request = RelationsRequest([], read, realm=preview, defined=list(defined), with_gaps=True)
+            fetch = partial(fetch_relations, RetryingClient(client, 0.0))
+            known = fetch(request)
             # An input that was built in audit mode is rebuilt or adopted before its readers are enforced.
             inputs = [each for each in known.inputs if "audit_mode" not in each.gaps]
             self._set_relations(replace(known, inputs=inputs), defined)
+            if not preview:
+                self._load_view_records(fetch, step, defined)
+                self.plan = replace(self.plan, names={model: name for name, model in defined.items()})
 
     def _list_read_models(self, step: StepRequest, defined: Mapping[str, str]) -> list[PartitionName]:
         read = (spec for spec in step.inputs if spec.asset in defined and spec.asset not in self.ids)
@@ -160,7 +190,8 @@ class StepPlan:
             if name in self.ids and each.code == self._codes.get(name)
         }
         names = {model: name for name, model in self.ids.items()} | self.plan.names
-        self.plan = replace(self.plan, lineage=lineage, names=names)
+        codes = {self.ids[name]: code for name, code in self._codes.items() if name in self.ids}
+        self.plan = replace(self.plan, lineage=lineage, names=names, codes=codes)
 
     def save_lineage(self, client: NodeClient) -> bool:
         """Have the node remember what dbt has traced outside a preview, and return whether there was anything."""
@@ -174,8 +205,6 @@ class StepPlan:
     ) -> FollowUpResponse:
         """Request a follow-up decision if dbt has traced new sources, and return the terms that dbt lacks."""
         with self.lock:
-            if request.exports:
-                return FollowUpResponse(request.revision, self._fetch_recorded_permits(step, request.exports))
             failed = self._request_decision(step, log, request.traced) if request.traced else {}
             if request.changed_views:
                 failed |= self._cite_current_views(step, log, request.changed_views)
@@ -188,35 +217,25 @@ class StepPlan:
             values = next((output.values for output in step.list_unrecorded_outputs().values()), None)
             return FollowUpResponse(self.plan.revision, models, self.plan.stopped | failed, values)
 
-    def _fetch_recorded_permits(self, step: StepLifecycle, models: list[str]) -> dict[str, PermittedOutput]:
-        """Return the export permits of some models' latest records. A worker's token may not cover them."""
-        ids = {self.plan.names[model]: model for model in models}
-        request = RelationsRequest(inputs=list(map(PartitionName, ids)), with_permits=True)
-        permits = dict[str, PermittedOutput]()
-        with suppress(StepError):
-            for recorded in fetch_step_relations(step, request).inputs:
-                for permitted in map(step.exports.apply_local_settings, recorded.permits):
-                    if permitted.export is not None:
-                        permits[ids[recorded.asset]] = permitted
-        return permits
-
     def _cite_current_views(
         self, step: StepLifecycle, log: Callable[[str, int], None], views: list[ModelResult]
     ) -> dict[str, CodedReason]:
         """Record changed views again and continue under a permit that cites them. Return the models that must stop."""
         measured = {self.plan.names[view.model]: view for view in views}
-        request = RelationsRequest(inputs=list(map(PartitionName, measured)), with_gaps=True)
+        request = RelationsRequest(
+            inputs=list(map(PartitionName, measured)), with_permits=True, with_gaps=True
+        )
+        read = {spec.asset for spec in step.request.inputs}
         try:
             latest = {each.asset: each for each in fetch_step_relations(step, request).inputs}
             problems = adopt_views(step, measured, latest)
-            current = [
-                each for each in fetch_step_relations(step, request).inputs if each.asset not in problems
-            ]
+            recorded = fetch_step_relations(step, request).inputs
+            current = [each for each in recorded if each.asset in read and each.asset not in problems]
             if current:
                 step.cite_input_versions({(each.asset, ""): each.generation for each in current})
         except StepError as error:
             # The step has given up its earlier permit, so no model may use it.
-            text = f"A view that this run reads has new rows, so the run needed a new decision. {error}"
+            text = f"A view that this run reads has new rows, so the run needed a new decision. {error} Run it again."
             cause = CodedReason(next(iter(error.codes), "content_changed"), message=text)
             stopped = dict.fromkeys(self.plan.models, cause)
             self.plan = replace(self.plan, stopped=stopped | self.plan.stopped)
@@ -227,6 +246,10 @@ class StepPlan:
             )
         inputs = {measured[each.asset].model: [each] for each in current}
         self.plan = replace(self.plan, inputs=self.plan.inputs | inputs)
+        if current:
+            # The views may have passed on new classes.
+            started = self._results.list_started()
+            self._revise_plan(step, {name for name, model in self.ids.items() if model in started}, {})
 
         # The new start may have refused more models.
         stopped = dict(self.plan.stopped)
@@ -260,11 +283,18 @@ class StepPlan:
             return dict.fromkeys(traced, describe_failure(error))
         self.follow_up_errors |= errors
         stopped = {self.ids[name]: describe_failure(error) for name, error in errors.items()}
+        self._revise_plan(step, started if step.response.intent != earlier_intent else self.ids, stopped)
+        return {}
+
+    def _revise_plan(
+        self, step: StepLifecycle, unchanged: Collection[str], stopped: dict[str, CodedReason]
+    ) -> None:
+        """Give the unrecorded models the step's current terms, except for those named in `unchanged`."""
         models: dict[str, PermittedOutput] = {}
-        if step.response.intent != earlier_intent:
-            for slot in step.list_unrecorded_outputs():
-                if (name := AssetName.from_id(slot.asset).path) not in started:
-                    models[self.ids[name]] = replace(step.require_permitted_output(*slot), values=None)
+        for slot in step.list_unrecorded_outputs():
+            name = AssetName.from_id(slot.asset).path
+            if name in self.ids and name not in unchanged:
+                models[self.ids[name]] = replace(step.require_permitted_output(*slot), values=None)
         revision = self.plan.revision + 1
         self._revised_at |= dict.fromkeys((*models, *stopped), revision)
         self.plan = replace(
@@ -273,7 +303,6 @@ class StepPlan:
             stopped=self.plan.stopped | stopped,
             revision=revision,
         )
-        return {}
 
     def serve_follow_ups(self, step: StepLifecycle, log: Callable[[str, int], None]) -> None:
         """Accept requests for follow-up decisions from the dbt processes that the step starts."""

@@ -9,11 +9,12 @@ from comity.steps.dbt.backups import create_backup, execute_sql
 from comity.steps.dbt.model import DbtModel, get_dbt_error_class
 
 
-def drop_relation(model: DbtModel, relation: Any = None) -> str:
+def drop_relation(model: DbtModel, relation: Any = None, *, is_view: bool = False) -> str:
     """Drop the model's table or view, and return a sentence that reports the outcome."""
     connections = model.adapter.connections
     # dbt's cache can still have the type that the relation had before the build.
     kind = "table" if model.is_incremental_or_snapshot or model.kind == "seed" else model.materialized
+    kind = "view" if is_view else kind
     relation = relation or model.get_relation() or model.relation_name
     relation = relation.incorporate(type=kind) if kind in ("table", "view") else relation
     try:

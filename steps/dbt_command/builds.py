@@ -13,6 +13,7 @@ from comity.node.client.stored_data_schemas import BLOCKING_GAPS, PartitionName
 from comity.node.client.subject_client import fetch_permit_values
 from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS
 from comity.protocol.serialization.name_escaping import AssetName
+from comity.steps.dbt.dbt_log import log_to_dbt
 from comity.steps.dbt.file_writes import describe_model_code
 from comity.steps.dbt.governed_models import PermitEnforcer
 from comity.steps.dbt.hook_effects import report_hook_effects, watch_hooks
@@ -25,7 +26,7 @@ from comity.steps.dbt.internals import (
 from comity.steps.dbt.relation_rules import RelationRules
 from comity.steps.dbt.step_models import DbtModels, find_unsupported_model
 from comity.steps.dbt.step_plan import fetch_step_relations
-from comity.steps.dbt_command.task import DbtTask, log_to_dbt
+from comity.steps.dbt_command.task import DbtTask
 from comity.steps.lifecycle.errors import (
     DENIAL_ERRORS,
     StepRefused,
@@ -71,9 +72,12 @@ def start_models(task: DbtTask, step: StepLifecycle, models: DbtModels) -> None:
         _collect_input_facts(task, step, models)
         _compare_filter_lists(task, step)
         step.stop_output = models.stop_model
+        input_kinds = step.classify_inputs(unread="unhashed")
+        for name in models.list_outdated_views():
+            input_kinds[name] = "hash_on_read"
         step.start(
             list(outputs.values()),
-            input_kinds=step.classify_inputs(unread="unhashed"),
+            input_kinds=input_kinds,
             has_read=any(step.should_verify_input(spec.asset) for spec in step.request.inputs),
         )
     values = next((output.values for output in step.response.outputs), None)

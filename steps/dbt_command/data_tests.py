@@ -12,10 +12,11 @@ from comity.node.client import CheckRequest, CodedReason, NodeError, ReadRequest
 from comity.node.client.relation_schemas import InputRelation, RelationsRequest
 from comity.node.client.stored_data_schemas import PartitionName
 from comity.steps.dbt.check_names import name_ambiguous_tests
+from comity.steps.dbt.dbt_log import log_to_dbt
 from comity.steps.dbt.internals import SKIPPED_TEST_PREFIX
 from comity.steps.dbt.relations import iter_read_relations
 from comity.steps.dbt.step_plan import fetch_step_relations
-from comity.steps.dbt_command.task import DbtTask, log_to_dbt
+from comity.steps.dbt_command.task import DbtTask
 from comity.steps.lifecycle.check_results import send_check_result
 from comity.steps.lifecycle.errors import ReadRefused, translate_node_error
 from comity.steps.lifecycle.exports import report_predicted_refusal

@@ -22,9 +22,10 @@ from comity.node.client.delivery_schemas import DBT_ORCHESTRATOR
 from comity.node.client.relation_schemas import RelationsRequest
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import AssetName
+from comity.steps.dbt.dbt_log import log_to_dbt
 from comity.steps.dbt.relation_rules import RelationRules
 from comity.steps.dbt.remembered_lineage import fetch_model_lineage
-from comity.steps.dbt_command.task import DbtTask, log_to_dbt
+from comity.steps.dbt_command.task import DbtTask
 from comity.steps.evidence.measurement import CodeMeasurement, measure_context
 from comity.steps.lifecycle.errors import (
     StepDeferred,

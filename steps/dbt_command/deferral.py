@@ -17,12 +17,13 @@ from comity.node.client.stored_data_client import fetch_relations
 from comity.node.client.stored_data_schemas import PartitionName, Relation
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import unescape_asset_names
+from comity.steps.dbt.dbt_log import log_to_dbt
 from comity.steps.dbt.internals import get_task_adapter
 from comity.steps.dbt.relations import identify_relation
 from comity.steps.dbt_command.decision import CommandOptions
 from comity.steps.dbt_command.parsing import DEFER_OPTION
 from comity.steps.dbt_command.stored_project import adopt
-from comity.steps.dbt_command.task import DbtTask, log_to_dbt
+from comity.steps.dbt_command.task import DbtTask
 from comity.steps.node_access.node_location import create_node_client
 
 _PRODUCTION_TARGETS: Final = ("prod", "prd", "production")

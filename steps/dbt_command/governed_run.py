@@ -12,6 +12,7 @@ from comity.node.client import CodedReason, NodeClient, NodeError, RefusalReques
 from comity.node.client.relation_schemas import RelationsRequest, RelationsResponse
 from comity.node.client.version_responses import DbtModelReport
 from comity.protocol.errors import ConfigError
+from comity.steps.dbt.dbt_log import log_to_dbt
 from comity.steps.dbt.exports import record_audit_mode_columns
 from comity.steps.dbt.hook_writes import protect_exports
 from comity.steps.dbt.internals import install_build_observer
@@ -37,7 +38,7 @@ from comity.steps.dbt_command.decision import (
     find_preview,
     request_permits,
 )
-from comity.steps.dbt_command.task import DbtTask, log_to_dbt
+from comity.steps.dbt_command.task import DbtTask
 from comity.steps.evidence.measurement import CodeMeasurement
 from comity.steps.lifecycle.errors import NodeUnavailable, StepDeferred, StepError, build_node_access_error
 from comity.steps.lifecycle.exports import (

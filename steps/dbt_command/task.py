@@ -1,10 +1,9 @@
-"""Wraps the task object of a running dbt command, and writes Comity's messages to dbt's log."""
+"""Wraps the task object of a running dbt command."""
 
 from __future__ import annotations
 
 import copy
 import json
-import logging
 from collections.abc import Collection
 from importlib import import_module
 from pathlib import Path
@@ -15,7 +14,7 @@ from comity.node.client.permit_values import PermitValues
 from comity.node.client.stored_data_schemas import Relation
 from comity.protocol.serialization.identifiers import sha256
 from comity.steps.dbt.internals import describe_manifest, get_task_adapter, list_selected_relations
-from comity.steps.dbt.model import DbtModel, get_dbt_error_class
+from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.model_variables import read_model_variables
 from comity.steps.dbt.relation_content import hash_model_table, hash_source_table
 from comity.steps.dbt.relations import identify_relation
@@ -121,15 +120,3 @@ class DbtTask:
 
 def _format_flag_value(value: Any) -> str:
     return str(value.isoformat() if hasattr(value, "isoformat") else value)
-
-
-def log_to_dbt(text: str, level: int = logging.WARNING) -> None:
-    """Log a message as a dbt event, so that it follows dbt's log format, level, and destination."""
-    levels = import_module("dbt_common.events.base_types").EventLevel
-    event = import_module("dbt_common.events.types").Note(msg=f"Comity: {text.removeprefix('Comity: ')}")
-    fire_event = import_module("dbt_common.events.functions").fire_event
-    try:
-        fire_event(event, level=levels.INFO if level < logging.WARNING else levels.WARN)
-    except get_dbt_error_class():
-        # `--warn-error` can turn any warning into an exception, which must not separate a build from its record.
-        fire_event(event, level=levels.INFO)

@@ -48,7 +48,7 @@ def adopt_models(node, manifest, select):
         return adopt({"home": str(node.home), "select": select, "file": str(file), "purpose": "study"}, print)
 
 
-def test_reading_view_is_refused_after_its_source_changes(tmp_path, monkeypatch):
+def test_reader_of_a_view_is_refused_unless_it_can_cite_the_changed_source(tmp_path, monkeypatch):
     def run(*models, **options):
         select = [f"own/{model}" for model in models]
         total = dg.asset(key=["own", "total"], ins={"size": dg.AssetIn(["own", "size"])})(copied)
@@ -77,13 +77,9 @@ def test_reading_view_is_refused_after_its_source_changes(tmp_path, monkeypatch)
             in get_step_failure(run("base", "mart"), "study")[0]
         )
         base = get_materialization_metadata(run("base"))["own/base"]["comity/record"]
-        text, metadata = get_step_failure(run("mart"), "study")
-        assert "own/far is a view" in text
-        assert "own/base has changed since the view was recorded" in text
-        assert metadata["comity/causes"][0]["code"] == "content_changed"
         # The hash shows that this view has the recorded rows.
         assert run("total").success
-        assert run("near", "far", "mart").success
+        assert run("mart").success
         assert base in {
             version["actuation"] for version in node.reader().get_lineage("own/mart")["actuations"]
         }
@@ -92,7 +88,7 @@ def test_reading_view_is_refused_after_its_source_changes(tmp_path, monkeypatch)
         assert run("mart", unbound_reads="allow").success
 
 
-def test_adopted_view_is_readable_only_while_its_sources_are_recorded_and_unchanged(tmp_path, monkeypatch):
+def test_adopted_view_is_readable_only_while_its_sources_are_recorded(tmp_path, monkeypatch):
     def run(*models):
         select = [f"own/{model}" for model in models]
         return materialize_governed(node, defs.assets, select=select, resources=defs.resources)
@@ -107,9 +103,10 @@ def test_adopted_view_is_readable_only_while_its_sources_are_recorded_and_unchan
         assert len(adopt_models(node, manifest, "own/base")["adopted"]) == 1
         assert run("mart").success
 
-        assert run("base").success
-        assert "own/base has changed" in get_step_failure(run("mart"), "study")[0]
-        assert run("near", "far", "mart").success
+        base = get_materialization_metadata(run("base"))["own/base"]["comity/record"]
+        assert run("mart").success
+        lineage = {version["actuation"] for version in node.reader().get_lineage("own/mart")["actuations"]}
+        assert base in lineage
 
 
 def test_script_is_refused_a_dbt_view_whose_source_changed(tmp_path, monkeypatch):

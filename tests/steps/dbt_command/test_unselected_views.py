@@ -6,7 +6,10 @@ from contextlib import closing
 import dagster as dg
 import psycopg2
 import pytest
+from dagster_dbt.core import resource
 
+from comity.node.client.relation_schemas import RelationsRequest
+from comity.node.client.stored_data_schemas import PartitionName
 from dbt_locations import build_dbt_definitions
 from dbt_processes import DBT, run_dbt
 from dbt_shop import select
@@ -137,21 +140,21 @@ def test_changed_view_that_needs_a_build_stops_only_its_readers(crm):
 
 @pytest.mark.parametrize("runner", ["command", "dagster"])
 def test_unselected_export_view_is_dropped_if_a_hook_copies_personal_values_behind_it(crm, runner):
-    def write_members(hook):
+    def write_hook(hook):
         crm.write(members=f"{{{{ config(post_hook={hook!r}) }}}} select id, plan from {PEOPLE}")
 
-    write_members("update {{ this }} set plan = 'monthly'")
+    write_hook("update {{ this }} set plan = 'monthly'")
     crm.write(feed=select("members", materialized="view"))
     crm.dbt("run").expect(0)
     assert build(crm, runner, "members")
     assert crm.query("select distinct plan from feed") == [("monthly",)]
 
-    write_members(COPY)
+    write_hook(COPY)
     is_built = build(crm, runner, "members")
 
     assert crm.query("select view_name from duckdb_views() where not internal") == []
     assert not is_built
-    write_members("update {{ this }} set plan = 'monthly'")
+    write_hook("update {{ this }} set plan = 'monthly'")
     assert build(crm, runner, "members", "feed")
 
 
@@ -165,6 +168,150 @@ def test_selected_export_view_is_dropped_even_if_a_failed_test_makes_dbt_skip_it
     crm.dbt("build").expect(1, members="success", feed="skipped")
 
     assert crm.query("select view_name from duckdb_views() where not internal") == []
+
+
+def list_views(shop):
+    return [name for (name,) in shop.query("select view_name from duckdb_views() where not internal")]
+
+
+def write_members(shop, plan="plan", more=""):
+    shop.write(members=f"select id, {plan} as plan{more} from {PEOPLE}")
+
+
+@pytest.mark.parametrize("runner", ["command", "dagster"])
+def test_table_is_refused_before_an_unselected_export_view_would_show_a_personal_column(crm, runner):
+    write_members(crm, more=", 'x' as note")
+    crm.write(
+        staged=f"{VIEW} select id, plan as tier, note from {{{{ ref('members') }}}}",
+        feed=f"{VIEW} select id, tier as plan from {{{{ ref('staged') }}}}",
+    )
+    crm.dbt("run").expect(0)
+    # The export doesn't read these columns.
+    write_members(crm, more=", last_name as note, last_name")
+    assert build(crm, runner, "members")
+
+    write_members(crm, "md5(last_name)", more=", last_name as note")
+    assert not build(crm, runner, "members")
+
+    assert crm.query("select distinct plan from feed") == [("annual",)]
+    # Now the table is built, and the export is refused in its place.
+    assert not build(crm, runner, "members", "feed")
+    assert crm.query("select count(distinct plan) from members") == [(60,)]
+    assert list_views(crm) == ["staged"]
+
+
+def test_intermediate_view_is_refused_before_it_would_expose_a_personal_column(crm):
+    crm.write(members=f"{VIEW} select id, plan from {PEOPLE}", feed=select("members", materialized="view"))
+    crm.dbt("run").expect(0)
+    crm.write(members=f"{VIEW} select id, last_name as plan from {PEOPLE}")
+
+    refused = crm.dbt("--json", "run", "--select", "members")
+
+    assert refused.report["models"]["members"]["causes"] == ["personal_kept"]
+    assert crm.query("select distinct plan from feed") == [("annual",)]
+
+
+def test_table_that_loses_a_filter_needs_its_export_view_in_the_same_run(crm):
+    entries = {"*/active": 'internal\nwithout_flagged = ["has_left"]'} | ENTRIES
+    policy = 'closed = ["outgoing"]\n' + build_policy_toml(entries, more=CLASSES)
+    crm.harness.change_policy("home", [crm.node], policy)
+    crm.write(
+        active=f"select id, plan, id >= 10 as has_left from {PEOPLE}",
+        members=select("active"),
+        feed=select("members", materialized="view"),
+    )
+    crm.dbt("run").expect(0)
+    crm.dbt("run", "--select", "members").expect(0)
+    write_members(crm)
+
+    crm.dbt("run", "--select", "members").expect(1, members="error")
+
+    assert crm.query("select count(*) from feed") == [(10,)]
+    crm.dbt("run", "--select", "members", "feed").expect(0)
+    assert crm.query("select count(*) from feed") == [(60,)]
+
+
+@pytest.mark.parametrize("selection", ["members", "members+"])
+def test_export_view_is_dropped_if_it_shows_unclassified_pii(crm, selection):
+    write_members(crm)
+    crm.write(feed=select("members", materialized="view"))
+    crm.dbt("run").expect(0)
+    write_members(crm, "'user' || id || '@gmail.com'")
+
+    assert "@gmail" not in crm.dbt("run", "--select", selection).expect(1).output
+
+    assert list_views(crm) == []
+
+
+@pytest.mark.parametrize(
+    ("runner", "change"), [("command", "hook"), ("command", "macro"), ("dagster", "macro")]
+)
+def test_table_in_audit_mode_does_not_expose_values_through_an_enforced_view(
+    crm, runner, change, monkeypatch
+):
+    monkeypatch.setattr(resource, "check_output", lambda _: b"installed: 1.11.0", raising=False)
+    write_members(crm)
+    crm.write(feed=select("members", materialized="view"))
+    crm.dbt("run").expect(0)
+    crm.node.comity("audit-mode", "start", "members")
+    assert build(crm, runner, "members")
+    assert list_views(crm) == ["feed"]
+    if change == "hook":
+        crm.write(members=f"{{{{ config(post_hook={COPY!r}) }}}} select id, plan from {PEOPLE}")
+    else:
+        write_members(crm, "md5({{ 'last_' ~ 'name' }})")
+
+    assert build(crm, runner, "members")
+
+    assert list_views(crm) == []
+    rows = crm.node.comity("audit-mode", "report")["observations"]
+    assert [row["asset"].partition("/")[2] for row in rows if row["code"] == "personal_kept"] == ["members"]
+
+
+@pytest.mark.parametrize("runner", ["command", "dagster"])
+def test_reader_of_unselected_views_cites_a_rebuilt_table_and_inherits_its_classes(crm, runner):
+    write_members(crm)
+    crm.write(
+        near=f"{VIEW} select members.id, members.plan as tier, last_name as holder from {{{{ ref('members') }}}}"
+        f" join {PEOPLE} using (id)",
+        far=select("near", materialized="view"),
+        mart="select id, {{ 'ti' ~ 'er' }} as level, holder from {{ ref('far') }}",
+    )
+    crm.dbt("run").expect(0)
+    earlier = crm.node.get_latest_version("members")
+    write_members(crm, "last_name")
+    assert build(crm, runner, "members")
+
+    assert build(crm, runner, "mart")
+
+    lineage = read_lineage(crm, "mart")
+    for name in ("members", "near", "far"):
+        assert crm.node.get_latest_version(name)["actuation"] in lineage
+    assert earlier["actuation"] not in lineage
+    request = RelationsRequest(inputs=[PartitionName("mart")], with_permits=True)
+    (mart,) = crm.node.bridge.find_relations(request).inputs
+    assert mart.column_classes == {"id": [], "level": ["personal"], "holder": ["personal"]}
+
+
+def test_replaced_view_over_a_rebuilt_table_stops_its_readers_as_audit_mode_predicts(crm):
+    write_members(crm)
+    views = dict.fromkeys(("replaced", "staged"), select("members", materialized="view"))
+    readers = {f"of_{name}": select(name) for name in views}
+    crm.write(**views, **readers)
+    crm.dbt("run").expect(0)
+    write_members(crm, "'monthly'")
+    crm.dbt("run", "--select", "members").expect(0)
+    crm.query("create or replace view replaced as select id, last_name as plan from raw.people")
+    crm.node.comity("audit-mode", "start", *readers)
+    crm.dbt("run", "--select", *readers).expect(0)
+    rows = crm.node.comity("audit-mode", "report")["observations"]
+    crm.node.comity("audit-mode", "end", *readers)
+
+    crm.dbt("run", "--select", *readers).expect(1, of_replaced="error", of_staged="success")
+
+    assert {row["asset"].partition("/")[2] for row in rows if row["code"] == "content_changed"} == {
+        "of_replaced"
+    }
 
 
 def test_table_that_adoption_skipped_is_not_exported_as_an_unrecorded_source(crm, tmp_path):
