@@ -13,6 +13,7 @@ from typing import Literal
 import msgspec
 
 from comity.node.client.erasure_schemas import DeliveredNotice, IndexKeyName
+from comity.node.client.recipient_schemas import Attempt, AttemptStatus
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.recipients import list_recipient_rows
 from comity.node.store.state_rows import ErasureBacklogRow, ErasureNoticeRow
@@ -26,7 +27,7 @@ class Notice:
         people: The hashes of its people, under every key of the recipient's files.
         attempt_numbers: The latest attempt of each export before the notice. A later file needs a new notice.
         form: How the IDs are written, as in `SentFile.forms`.
-        version: The ID of the record of the file that the notice accompanies.
+        asset, version: The IDs of the export and the record of the file that the notice accompanies.
         record: The ID of the latest observation about the notice.
         keys, told_people: As `keys` and `people` in `DeliveredNotice`.
     """
@@ -39,6 +40,7 @@ class Notice:
     rows: int = 0
     form: str = ""
     destination: str = ""
+    asset: str = ""
     version: str = ""
     sha256: str = ""
     record: str = ""
@@ -87,6 +89,18 @@ def list_delivered_notices(core: CoalitionCore) -> list[DeliveredNotice]:
             DeliveredNotice(key, notice.at, notice.keys, notice.told_people) for notice in confirmed
         )
     return delivered
+
+
+def list_notice_attempts(core: CoalitionCore, recipient: str) -> list[Attempt]:
+    """Describe the notices that a recipient may have, newest first, as attempts of the exports that they accompany."""
+    attempts: list[Attempt] = []
+    for notice in reversed(list_notices(core, recipient)):
+        if notice.status in ("unconfirmed", "delivered"):
+            status: AttemptStatus = "delivered" if notice.status == "delivered" else "unconfirmed"
+            attempts.append(
+                Attempt(notice.asset, "", notice.at, status, notice.destination, recipient, rows=notice.rows)
+            )
+    return attempts
 
 
 def save_notice(core: CoalitionCore, recipient: str, notice: Notice) -> None:

@@ -261,7 +261,11 @@ def _sign_status(
     if record is None:
         message = f"The erasure notice can't be recorded, because {core.name} no longer accepts this node's signature."
         raise RequestRefusedError("form_invalid", message, 422, "To find the cause, run `comity doctor`.")
-    save_notice(core, key, replace(notice, at=core.clock.now(), status=status, record=record.hex()))
+    save_notice(
+        core,
+        key,
+        replace(notice, asset=version.body.asset, at=core.clock.now(), status=status, record=record.hex()),
+    )
     return record.hex()
 
 
