@@ -9,12 +9,10 @@ from functools import cache
 
 from comity.node.client.recipient_schemas import Attempt, AttemptStatus
 from comity.node.core.core import CoalitionCore
-from comity.node.core.crossings import load_intent_state
 from comity.node.derived_state.disclosure_rules import RecipientName, name_delivery_recipient
-from comity.node.derived_state.export_attempts import list_attempts
+from comity.node.derived_state.export_attempts import derive_version_status, list_attempts
 from comity.node.derived_state.recipients import list_recipients
 from comity.node.derived_state.versions import list_records_across_coalitions
-from comity.node.store.state_rows import DeliveryRow
 from comity.protocol.bodies.execution import MaterializationRecord
 
 
@@ -40,12 +38,7 @@ class AttemptIndex:
 
     def get_status(self, core: CoalitionCore, version_id: bytes, intent: bytes, name: str) -> AttemptStatus:
         """Return whether a version was sent. `name` is the result of `identify_attempt`."""
-        if core.store.find(DeliveryRow, version_id) is not None:
-            return "delivered"
-        if (attempt := self._by_version.get(name)) is not None:
-            return attempt.status
-        # The version may be older than 0.9.0, or a restore may have lost its attempt.
-        return "failed" if load_intent_state(core, intent).is_send_refused else "unconfirmed"
+        return derive_version_status(core, version_id, intent, self._by_version.get(name))
 
     def name_recipient(self, asset: str, name: str, directory: str, declared: str = "") -> RecipientName:
         """Name a version's recipient. `name` is the result of `identify_attempt`."""

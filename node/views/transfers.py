@@ -7,7 +7,7 @@ noticed. This code runs on the worker thread.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from functools import cache
 from itertools import batched
@@ -15,6 +15,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 import trio
 
+from comity.attestation.policy.releases import EVERYBODY
 from comity.attestation.state_machines.releases import is_fetch_permission_only
 from comity.node.client.recipient_schemas import Attempt
 from comity.node.client.transfer_schemas import Channel, DeliveryBasis, Route, Transfer, TransfersResponse
@@ -146,7 +147,7 @@ class _TransferCollector:
 
     def collect(self, events: list[tuple[CoalitionCore, EgressEvent]]) -> Iterator[None]:
         # Each stage relies on what the earlier ones have found.
-        stages: list[tuple[Iterable[How], Callable[[CoalitionCore, EgressEvent], None]]] = [
+        stages: list[tuple[Collection[How], Callable[[CoalitionCore, EgressEvent], None]]] = [
             (["delivery"], self._add_delivery),
             (["export"], self._add_export),
             (["effect"], self._add_effect),
@@ -294,14 +295,17 @@ class _TransferCollector:
             route = self._build_route("share", "delivered", facts)
         else:
             route = self._build_route("exchange", "possibly_delivered", facts)
+        name = "All partners" if partner == EVERYBODY else partner
         for purpose in self._purposes.get((partner, facts.slot)) or [facts.purpose]:
             transfer = Transfer(event.at, facts.slot, event.record.hex())
-            self.routes[replace(route, name=partner, purpose=purpose)].add(transfer)
+            self.routes[replace(route, name=name, purpose=purpose)].add(transfer)
 
     def _add_partner_step(self, core: CoalitionCore, event: EgressEvent) -> None:
         """List the versions that a partner's step may have read without a recorded copy, as from a common store."""
         partner = event.egress.path.to
         if (intent := core.record_set.get(event.record, Intent)) is None:
+            # The node sent a key, but no longer has the step that shows for which versions.
+            self._add_without_index(core, event)
             return
         for record, facts in self._list_read_versions(core, event, intent.body):
             if (partner, facts.slot) in self._copies:
@@ -326,9 +330,8 @@ class _TransferCollector:
         _, is_personal = self._describe(event.egress.disclosure, frozenset())
         # The response to a pooled query has only aggregates.
         is_personal = is_personal and path.how != "answer"
-        route = Route(
-            _CHANNELS_WITHOUT_INDEX[path.how], path.asset, "delivered", path.to, is_personal=is_personal
-        )
+        channel = _CHANNELS_WITHOUT_INDEX.get(path.how, "partner_step")
+        route = Route(channel, path.asset, "possibly_delivered", path.to, is_personal=is_personal)
         self.routes[route].add(Transfer(event.at, event.record.hex()))
 
     # Versions and their columns
@@ -380,11 +383,21 @@ class _TransferCollector:
         is_personal = (
             masks is None
             or not treatments
+            or _has_subject(self._first, disclosure.asset)
             or REPLACEMENT_LABELS[PSEUDONYM]
             in (*observed.values(), *(REPLACEMENT_LABELS[m.code] for m in masks))
             or any(treatments.get(name) != REPLACEMENT_LABELS[FIXED] for name in sensitive)
         )
         return tuple(treatments.items()), is_personal
+
+
+def _has_subject(first: CoalitionCore, asset: str) -> bool:
+    """Check whether a current policy says that an asset's rows are about people."""
+    for core in first.coalitions:
+        governance = core.record_set.get_governance()
+        if governance is not None and any(rule.subject for rule in governance.list_asset_rules(asset)):
+            return True
+    return False
 
 
 def _is_served_by_node(core: CoalitionCore, version: bytes) -> bool:

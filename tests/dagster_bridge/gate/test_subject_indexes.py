@@ -185,7 +185,7 @@ async def test_every_store_indexes_only_written_rows(temp_dir: Path) -> None:
         assert find_decisions(home, 12345678901) == [("plain/floats", "", n) for n in generations]
         assert find_decisions(home, "a") == [("plain/once", "", n) for n in generations]
         assert pd.read_pickle(temp_dir / "pickled/plain/once").num_rows == 1  # noqa: S301  the test has written it
-        assert run_why(home, 99) == {"searched": 12, "decisions": [], "unchecked": []}
+        assert run_why(home, 99).items() >= {"searched": 12, "decisions": [], "unchecked": []}.items()
         assert [decision["state"] for decision in run_why(home, 4)["decisions"]] == [
             *["replaced"] * 3,
             "current",

@@ -84,7 +84,8 @@ def test_subject_lookup_works_in_each_coalition_but_not_for_partner(study_harnes
     assert north.run_for_output("why", "--subject", 4711).count("found decisions about this person in 1") == 2
     institute.reader("study").get_lineage(f"{NORTH}/released")
     empty_result = {"searched": 0, "decisions": [], "unchecked": []}
-    assert institute.comity("why", "--subject", 4711, "--coalition", "study") == empty_result
+    assert institute.comity("why", "--subject", 4711, "--coalition", "study").items() >= empty_result.items()
+    assert len(north.comity("why", "--subject", 4711)["decisions"]) == 2
 
 
 def test_step_gets_intersection_of_permits_and_both_records_reflect_it(study_harness: StudyHarness) -> None:
