@@ -95,7 +95,7 @@ class ErasureList:
                     f"The list of erasures of {self._entry.key} has more than {HASHES_MAX // len(keys):,} people."
                     f" In comity/{RECIPIENTS_FILE}, replace it with a view or a file of the recent erasures."
                 )
-                raise StepRefused(text, [CodedReason("list_unusable", message=text)])
+                raise StepRefused(text, [CodedReason("export_not_sendable", message=text)])
             for check, key in keys.items():
                 request.hashes[check] = encode_hashes(hash_person(key, person) for person in self._ids)
             return report_erasure_list(self._client, request)
