@@ -9,6 +9,7 @@ from typing import Any, Final
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.recipient_schemas import Attempt, FeedStatus, PublishedRecipient
 from comity.node.core.core import CoalitionCore
+from comity.node.derived_state.erasure_notices import list_notice_attempts
 from comity.node.derived_state.export_attempts import list_feed_statuses
 from comity.node.derived_state.locations import get_directory
 from comity.node.derived_state.recipients import find_feed, list_recipients, list_unknown_periods
@@ -61,6 +62,7 @@ def build_recipient_view(core: CoalitionCore, key: str) -> Iterator[dict[str, An
             _describe_feed(status) | settings | {"sent": _describe_sent_columns(core, sent) if sent else None}
         )
         yield None
+    attempts = sorted([*list_notice_attempts(core, key), *attempts], key=lambda each: each.at, reverse=True)
     yield {
         "member": core.identity.member,
         **_describe_contract(recipient),

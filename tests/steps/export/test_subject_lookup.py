@@ -16,10 +16,11 @@ from comity.node.client.transfer_client import fetch_transfers
 from command_line import run_comity
 from dagster_runs import materialize
 from erasure_shop import ERASURES, build_erasure_entry, write_ids
+from export_shop import VENDOR
 from recipient_shop import build_entry, start_project, write_policy
 from script_clinic import read_all_files, run_copy_step, run_source_step
 from shifted_clock import ShiftedClock
-from study_coalitions import back_up_node, prune_decisions, restore_node
+from study_coalitions import INSTITUTE, back_up_node, build_policy_toml, prune_decisions, restore_node
 from transcripts import iter_page_steps
 
 pytestmark = pytest.mark.slow
@@ -274,3 +275,12 @@ def test_guide_shows_real_output(shop, monkeypatch):
         replace(step, expected_lines=lines).assert_output_matches(
             output.replace("\0", "-").replace(str(Path.cwd()), "/srv/feeds")
         )
+
+
+def test_delivery_that_two_coalitions_record_counts_once(shop):
+    shop.start(f'{VENDOR}\nsubject = "id"')
+    policy = build_policy_toml({"*/exports/**": "released"})
+    shop.harness.create_coalition("study", [shop.node, shop.harness.member(INSTITUTE)], policy)
+    shop.export("--purpose", "study")
+    for options in ([], ["--coalition", "study"]):
+        assert list_found(look_up(shop, "8", *options)) == [("", "delivered", 1)]
