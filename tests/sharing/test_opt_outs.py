@@ -22,8 +22,8 @@ from study_coalitions import INSTITUTE, back_up_node, build_asset_rule, restore_
 
 pytestmark = pytest.mark.slow_file
 
-WARDS = {"east": ["Ada", "Bo"], "west": ["Cy", "Di"]}
-EVERYONE = ["Ada", "Bo", "Cy", "Di", "Zed"]
+WARDS = {"east": ["Ada", "Bo"], "west": ["Cy", "Di"], "south": ["Ed", "Flo"]}
+EVERYONE = ["Ada", "Bo", "Cy", "Di", "Ed", "Flo", "Zed"]
 REFUSED = ["fetch_refused"]
 
 
@@ -203,13 +203,16 @@ def test_share_that_inherits_a_filter_needs_its_source_materialized_too(study_ha
     assert clinic.fetch() == ["Bo"]
 
 
-def test_restore_does_not_start_the_grace_period_again(study_harness, monkeypatch):
+@pytest.mark.parametrize("is_opt_out_lost", [False, True])
+def test_restore_does_not_start_the_grace_period_again(study_harness, monkeypatch, is_opt_out_lost):
     clock = ShiftedClock(monkeypatch)
     clinic = create_clinic(study_harness)
     north = clinic.study.north
-    clinic.write("east", "west")
+    clinic.write("east", "west", "south")
     backup = back_up_node(north)
     clinic.exclude("Ada")
+    if not is_opt_out_lost:
+        back_up_node(north)
     pass_days(clock, 1)
     assert clinic.fetch("east") == REFUSED
 
@@ -223,7 +226,9 @@ def test_restore_does_not_start_the_grace_period_again(study_harness, monkeypatc
     north.comity("node", "restore", "--confirm")
     assert clinic.fetch("east") == REFUSED
 
-    clinic.exclude("Ada")
-    assert clinic.fetch("east") == REFUSED
+    # The node can't tell whether Ed opted out in a version of the list that it lost.
+    clinic.exclude("Ada", "Ed")
+    assert (clinic.fetch("east"), clinic.fetch("south")) == (REFUSED, REFUSED)
+    assert clinic.list_partitions() == (["east", "south"], ["east", "south"])
     clinic.write(*clinic.list_partitions()[0])
     assert (clinic.fetch("east"), clinic.fetch("west")) == (["Bo"], ["Cy", "Di"])
