@@ -1,8 +1,9 @@
 """Reads a PostgreSQL table as Arrow batches with exact types.
 
-The server formats each row as one string, which Arrow parses. That is several times faster than creating a Python
-object for each value, and it gives the same result with either driver. Some Arrow types depend on the values, such as
-the scale of an unconstrained `numeric`, so one query profiles those columns before any row is read.
+The server sends text columns as they are, and formats the rest of each row as one string, which Arrow parses. That is
+several times faster than creating a Python object for each value, and it gives the same result with either driver. Some
+Arrow types depend on the values, such as the scale of an unconstrained `numeric`, so one query profiles those columns
+before any row is read.
 
 Importing this module imports pandas and pyarrow.
 """
@@ -13,17 +14,25 @@ import importlib
 import json
 import re
 import zoneinfo
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import Any, Final
+from itertools import chain
+from typing import Any, Final, TypeAlias
 
-from comity.steps.engines.engine_base import DECIMAL_DIGITS_MAX, NUMBERS_AS_TEXT, Engine
+from comity.steps.engines.engine_base import BATCH_ROWS, DECIMAL_DIGITS_MAX, NUMBERS_AS_TEXT, Engine
 from comity.steps.engines.postgresql_values import parse_values
 from comity.steps.tables.arrow import pa, pc
 from comity.steps.tables.duckdb_types import TYPE_MARKERS_KEY
 from comity.steps.tables.formats import build_unwritable_error
 from comity.steps.tables.stable_types import UNCONSTRAINED_DECIMAL, with_stable_types
 
+_Rows: TypeAlias = list[tuple[Any, ...]]
+_OpenCursor: TypeAlias = Callable[[str], AbstractContextManager[Callable[[int], _Rows]]]
+"""Starts a query, and yields a function that fetches its next rows, up to a given number."""
+
+_TEXT_TYPES: Final = ("text", "character varying")
+"""The types that are selected as they are, which saves escaping and parsing each of their characters."""
 _FIXED_TYPES: Final = {
     "boolean": pa.bool_(),
     "smallint": pa.int16(),
@@ -51,6 +60,8 @@ _PROFILES: Final = {
     "interval": ("count(*) filter (where abs(extract(hour from {0})) > 2500000)",),
 }
 """The aggregates that profile a column of each type. The first one counts the values that Arrow can't represent."""
+_DECLARED_DECIMAL_PROFILE: Final = ("count(*) filter (where {0} = 'NaN')",)
+"""The profile of a `numeric` whose precision and scale are declared, and which therefore can't be infinite."""
 _ARRAY_PROFILE: Final = (
     "count(*) filter (where array_dims({0}) !~ '^([[]1:[0-9]+])+$')",
     "min(array_ndims({0}))",
@@ -60,6 +71,14 @@ _ARRAY_PROFILE: Final = (
 _ENUM_LABELS_SQL: Final = "select enumlabel from pg_enum where enumtypid = {number} order by enumsortorder"
 _CHUNK_CHARS: Final = 16 * 2**20
 """The amount of text to parse at a time. It keeps a batch of wide rows far below Arrow's limit of 2 GiB per array."""
+_FETCH_CHARS: Final = 2 * 2**20
+"""The amount of text to fetch at a time. The server buffers a fetch, and by default spills it to disk beyond 4 MB."""
+_FIRST_FETCH_ROWS: Final = 32
+"""The number of rows to fetch while their size is unknown, which is safe even if each has a megabyte."""
+_FETCH_GROWTH: Final = 8
+"""The factor by which a fetch may exceed the previous one, whose few rows may have been unusually short."""
+_FETCH_ROWS_MAX: Final = 10_000
+"""Larger fetches are no faster, and take more memory if the rows suddenly become longer."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,9 +104,12 @@ class _ColumnPlan:
     value_type: Any
     dimensions: int = 0
     labels: Any = None
+    is_text: bool = False
 
 
-def open_postgresql_reader(engine: Engine, rows: str, columns: Sequence[DeclaredColumn]) -> Any:
+def open_postgresql_reader(
+    engine: Engine, rows: str, columns: Sequence[DeclaredColumn], open_cursor: _OpenCursor
+) -> Any:
     """Return an Arrow batch reader over the table expression `rows`. Read it within the current transaction."""
     plans = _plan_columns(engine, rows, columns)
     empty = _parse_columns(plans, [pa.array([], pa.string())] * len(plans))
@@ -103,10 +125,9 @@ def open_postgresql_reader(engine: Engine, rows: str, columns: Sequence[Declared
     for position, column in enumerate(columns):
         if column.type_name == "numeric" and schema.types[position] == pa.string():
             schema = schema.set(position, schema.field(position).with_metadata(NUMBERS_AS_TEXT))
-    # The nulls separate the row's parentheses from its first and last values.
-    cells = ", ".join(["null", *(plan.expression for plan in plans), "null"])
-    chunks = _iter_chunks(engine, f"select row({cells})::text from {rows} comity_rows")
-    batches = (_parse_columns(plans, _split_cells(chunk, len(plans))) for chunk in chunks)
+    sql = f"select {_build_select_list(plans)} from {rows} comity_rows"
+    parts = (_split_rows(chunk, plans) for chunk in _iter_chunks(open_cursor, sql))
+    batches = (_parse_columns(plans, texts) for texts in _combine_parts(parts))
     return pa.RecordBatchReader.from_batches(schema, batches)
 
 
@@ -137,8 +158,12 @@ def _find_declared_decimal(column: DeclaredColumn) -> Any:
 def _plan_columns(engine: Engine, rows: str, columns: Sequence[DeclaredColumn]) -> list[_ColumnPlan]:
     aggregates: dict[str, Sequence[str]] = {}
     for column in columns:
-        is_array = column.type_name.endswith("[]")
-        aggregates[column.name] = _ARRAY_PROFILE if is_array else _PROFILES.get(column.type_name, ())
+        if column.type_name.endswith("[]"):
+            aggregates[column.name] = _ARRAY_PROFILE
+        elif column.type_name == "numeric" and _find_declared_decimal(column) is not None:
+            aggregates[column.name] = _DECLARED_DECIMAL_PROFILE
+        else:
+            aggregates[column.name] = _PROFILES.get(column.type_name, ())
     profiles = _profile_columns(engine, rows, aggregates)
     plans: list[_ColumnPlan] = []
     for column in columns:
@@ -146,6 +171,8 @@ def _plan_columns(engine: Engine, rows: str, columns: Sequence[DeclaredColumn]) 
         profile = profiles.get(column.name, [0])
         if column.type_name.endswith("[]"):
             plans.append(_plan_array(engine, rows, column, profile))
+        elif column.type_name in _TEXT_TYPES:
+            plans.append(_ColumnPlan(column.name, name, pa.string(), is_text=True))
         elif "." in column.type_name and (labels := _fetch_enum_labels(engine, column)):
             enum_type = pa.dictionary(pa.int32(), pa.string(), ordered=True)
             plans.append(_ColumnPlan(column.name, name, enum_type, labels=pa.array(labels, pa.string())))
@@ -196,10 +223,10 @@ def _choose_type(engine: Engine, column: DeclaredColumn, profile: Sequence[int])
     if profile[0]:
         return pa.string()
     if column.type_name == "numeric":
-        _, whole_digits, scale = profile
-        precision = max(whole_digits + scale, 1)
         if (declared := _find_declared_decimal(column)) is not None:
             return declared
+        _, whole_digits, scale = profile
+        precision = max(whole_digits + scale, 1)
         return pa.decimal128(precision, scale) if precision <= DECIMAL_DIGITS_MAX else pa.string()
     if column.type_name == "timestamp with time zone":
         return pa.timestamp("us", _find_session_time_zone(engine))
@@ -224,19 +251,69 @@ def _find_session_time_zone(engine: Engine) -> str:
         return "UTC"
 
 
-def _iter_chunks(engine: Engine, sql: str) -> Iterator[list[str]]:
-    """Yield the strings that a one-column query returns, in lists of about `_CHUNK_CHARS` characters at most."""
-    for batch in engine.iter_row_batches(sql):
-        chunk: list[str] = []
-        size = 0
-        for (line,) in batch:
-            if size > _CHUNK_CHARS:
-                yield chunk
-                chunk = []
-                size = 0
-            chunk.append(line)
-            size += len(line)
-        yield chunk
+def _build_select_list(plans: Sequence[_ColumnPlan]) -> str:
+    """Return the SQL for each text column, followed by one string with all other columns, if there are any."""
+    selected = [plan.expression for plan in plans if plan.is_text]
+    if others := [plan.expression for plan in plans if not plan.is_text]:
+        # The nulls separate the row's parentheses from its first and last values.
+        selected.append(f"row(null, {', '.join(others)}, null)::text")
+    return ", ".join(selected)
+
+
+def _iter_chunks(open_cursor: _OpenCursor, sql: str) -> Iterator[_Rows]:
+    """Yield a query's rows of strings. The size of the rows in each fetch determines how many are fetched next."""
+    count = _FIRST_FETCH_ROWS
+    with open_cursor(sql) as fetch:
+        while rows := fetch(count):
+            size = _count_characters(rows)
+            fitting_rows = _FETCH_CHARS * len(rows) // max(size, 1)
+            count = min(max(fitting_rows, 1), _FETCH_GROWTH * len(rows), _FETCH_ROWS_MAX)
+            yield from _halve_until_small(rows, size)
+
+
+def _count_characters(rows: _Rows) -> int:
+    return sum(map(len, filter(None, chain.from_iterable(rows))))
+
+
+def _halve_until_small(rows: _Rows, size: int) -> Iterator[_Rows]:
+    if size <= _CHUNK_CHARS or len(rows) == 1:
+        yield rows
+        return
+    middle = len(rows) // 2
+    for half in (rows[:middle], rows[middle:]):
+        yield from _halve_until_small(half, _count_characters(half))
+
+
+def _split_rows(rows: _Rows, plans: Sequence[_ColumnPlan]) -> list[Any]:
+    """Convert rows with the columns of `_build_select_list` to one Arrow string array for each plan."""
+    selected = list(zip(*rows, strict=True))
+    other_count = sum(not plan.is_text for plan in plans)
+    others = iter(_split_cells(selected.pop(), other_count) if other_count else ())
+    texts = (pa.array(values, pa.string()) for values in selected)
+    return [next(texts if plan.is_text else others) for plan in plans]
+
+
+def _combine_parts(parts: Iterator[list[Any]]) -> Iterator[list[Any]]:
+    """Concatenate the columns of several fetches, because each batch has a fixed cost, such as a snapshot check."""
+    pending: list[list[Any]] = []
+    rows = 0
+    size = 0
+    for columns in parts:
+        pending.append(columns)
+        rows += len(columns[0])
+        size += sum(column.get_total_buffer_size() for column in columns)
+        if rows >= BATCH_ROWS or size >= _CHUNK_CHARS:
+            yield _drain_parts(pending)
+            rows = 0
+            size = 0
+    if pending:
+        yield _drain_parts(pending)
+
+
+def _drain_parts(parts: list[list[Any]]) -> list[Any]:
+    columns = [pa.concat_arrays(arrays) for arrays in zip(*parts, strict=True)]
+    parts.clear()
+    return columns
 
 
 def _split_cells(lines: Sequence[str], column_count: int) -> list[Any]:

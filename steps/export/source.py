@@ -44,7 +44,8 @@ class ColumnReader:
 
     Attributes:
         count: The number of columns that can be read.
-        read: Returns an Arrow batch reader over the columns at some positions, with at most that many rows per batch.
+        read: Returns an Arrow batch reader over the columns at some positions, and fetches at most that many rows at a
+            time.
         unreadable: The names of any other columns, which the login may not read.
         format_grant: Returns the statement that lets the login read some of those.
     """

@@ -93,7 +93,6 @@ _NAN_STRINGS: Final = ["NaN", "nan"]
 """How programs that distinguish NaN from a missing value write NaN."""
 SINGLE_COLUMN_NULL: Final = "NA"
 """How a missing value is written in a single-column table, where an empty line wouldn't be read as a row."""
-_ZONE: Final = r"([+-]\d\d)(\d\d)$"
 _PER_SECOND: Final = {"s": 1, "ms": 10**3, "us": 10**6}
 _DAYS_MAX: Final = 11_000_000
 """The distance from 1970 up to which dates are written. Arrow can't format years beyond 32767."""
@@ -644,15 +643,30 @@ def format_dates(column: Any) -> Any:
             per_day = 1 if is_days else 86_400 * _PER_SECOND[getattr(kind, "unit", "ms")]
             if abs(limit.value or 0) > _DAYS_MAX * per_day:
                 raise OverflowError
-    texts = column.cast(pa.string())
     if not getattr(kind, "tz", None):
-        return texts
-    # Arrow drops the seconds of a historical offset, which would shift the time, so such values are written in UTC.
-    utc = column.cast(pa.timestamp(kind.unit, "UTC"))
-    is_shifted = pc.not_equal(pc.second(pc.local_timestamp(column)), pc.second(utc))
-    if pc.any(is_shifted).as_py():
-        texts = pc.if_else(is_shifted, utc.cast(pa.string()), texts)
-    return pc.replace_substring_regex(texts, _ZONE, r"\1:\2")
+        return column.cast(pa.string())
+    # Arrow formats a timestamp many times faster without its time zone, so the offset is appended separately.
+    utc = column.cast(pa.timestamp(kind.unit))
+    if kind.tz == "UTC":
+        return pc.binary_join_element_wise(utc.cast(pa.string()), "Z", "")
+    local = pc.local_timestamp(column)
+    seconds = pc.subtract(local, utc).cast(pa.duration("s")).cast(pa.int64())
+    offsets = pc.unique(seconds).drop_null()
+    positions = pc.index_in(seconds, value_set=offsets)
+    zones = pa.array(map(_format_utc_offset, offsets.to_pylist()), pa.string()).take(positions)
+    # At the ends of the range of nanoseconds, the local time can overflow.
+    is_overflowed = pc.not_equal(pc.less(local, utc), pc.less(seconds, 0))
+    zones = pc.if_else(is_overflowed, "Z", zones)
+    shown = pc.if_else(pc.equal(zones, "Z"), utc, local)
+    return pc.binary_join_element_wise(shown.cast(pa.string()), zones, "")
+
+
+def _format_utc_offset(seconds: int) -> str:
+    """Format an offset as `+01:00`. ISO 8601 can't express a historical one with seconds, which becomes `Z` for UTC."""
+    if seconds % 60:
+        return "Z"
+    hours, minutes = divmod(abs(seconds) // 60, 60)
+    return f"{'-' if seconds < 0 else '+'}{hours:02}:{minutes:02}"
 
 
 def quote_all_cells(texts: Any) -> Any:

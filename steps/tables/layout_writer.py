@@ -163,7 +163,7 @@ class LayoutWriter:
             _read_characters(texts).decode(), layout.encoding
         ):
             raise UnrepresentableError(
-                f"has a character that {layout.encoding} lacks. Set `encoding` to utf-8, or replace it in a view"
+                f"has a character that {layout.encoding} lacks. Replace it in a view, or use `--layout encoding=utf-8`"
             )
         if layout.quoting == "all" or (layout.quoting == "text" and is_text):
             cells = csv_batches.quote_texts(texts)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import importlib
 import io
 import re
-from collections.abc import Generator, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import UTC, date, datetime
 from functools import cache
@@ -589,10 +589,16 @@ class PostgreSQLEngine(Engine):
         return self.build_regex_match_sql(text, escaped if encoding == "UTF8" else f"{escaped}|{_NON_ASCII}")
 
     def iter_row_batches(self, sql: str) -> Iterator[list[tuple[Any, ...]]]:
+        with self._open_server_cursor(sql) as fetch:
+            while batch := fetch(BATCH_ROWS):
+                yield batch
+
+    @contextmanager
+    def _open_server_cursor(self, sql: str) -> Generator[Callable[[int], list[tuple[Any, ...]]]]:
+        """Yield a function that fetches a query's next rows, up to a given number."""
         self._execute(f"declare {(cursor := generate_temp_name())} no scroll cursor with hold for {sql}")
         try:
-            while batch := self._execute(f"fetch {min(BATCH_ROWS, self.batch_rows_max)} from {cursor}")[1]:
-                yield batch
+            yield lambda count: self._execute(f"fetch {min(count, self.batch_rows_max)} from {cursor}")[1]
         finally:
             # In a held snapshot, the savepoint may already have closed it, and an error would fail the next read.
             if not self._holds_snapshot:
@@ -626,8 +632,9 @@ class PostgreSQLEngine(Engine):
             DeclaredColumn(column.name, types[column.name], column.type_code, column.precision, column.scale)
             for column in description
         ]
-        self._apply_local_settings(TEXT_FORMAT_SETTINGS)
-        return open_postgresql_reader(self, rows, columns)
+        # Otherwise, the scan of a large table would start where an earlier one stopped, such as that of a sample.
+        self._apply_local_settings(TEXT_FORMAT_SETTINGS | {"synchronize_seqscans": "off"})
+        return open_postgresql_reader(self, rows, columns, self._open_server_cursor)
 
     def _apply_local_settings(self, settings: Mapping[str, str]) -> None:
         """Change server settings for the rest of the current transaction."""

@@ -26,11 +26,13 @@ from comity.steps.engines import postgresql_rows
 from comity.steps.engines.connections import open_table
 from comity.steps.engines.python_types import convert_engine_tables
 from comity.steps.engines.reading import load_and_measure_partition, load_comparison_sample
+from comity.steps.export.database_urls import open_engine
 from comity.steps.storage.content_digest import TABLE_CONTENT_MEDIA_TYPE
 from comity.steps.tables import column_values
 from comity.steps.tables.data_frames import PANDAS, POLARS, RequestedTableType
 from comity.steps.tables.formats import UnwritableError
 from comity.steps.tables.parquet_batches import write_large_parquet
+from postgresql_server import run_postgresql
 from warehouse_clinic import open_step, run_warehouse_clinic
 from warehouses import create_warehouse, parametrize_engines
 
@@ -153,7 +155,7 @@ def test_random_strings_survive_batch_boundaries(warehouse, monkeypatch):
     for _ in range(500):
         cells = ["".join(rng.choices('"\\,()\r\n {}é', k=rng.randrange(6))) for _ in range(2)]
         rows.append((*cells, rng.choice([None, cells])))
-    warehouse.run("create table {s}.t (a text, b text, c text[])")
+    warehouse.run("create table {s}.t (a text, b bpchar, c text[])")
     with warehouse.connection() as connection:
         connection.cursor().executemany(f"insert into {warehouse.schema}.t values (%s, %s, %s)", rows)
         connection.commit()
@@ -162,6 +164,34 @@ def test_random_strings_survive_batch_boundaries(warehouse, monkeypatch):
 
     assert table["a"].num_chunks > 1
     assert [tuple(row.values()) for row in table.to_pylist()] == rows
+
+
+def test_long_rows_are_fetched_a_few_at_a_time(warehouse, monkeypatch):
+    fetched = []
+    split_rows = postgresql_rows._split_rows
+    monkeypatch.setattr(
+        postgresql_rows,
+        "_split_rows",
+        lambda rows, plans: fetched.append(len(rows)) or split_rows(rows, plans),
+    )
+    monkeypatch.setattr(postgresql_rows, "_FETCH_CHARS", 4000)
+    warehouse.run("create table {s}.t as select n, repeat('x', 1000) as x from generate_series(1, 100) n")
+
+    table = read_table(warehouse.table("t"))
+
+    assert table["n"].to_pylist() == list(range(1, 101))
+    assert max(fetched[1:]) == 3
+
+
+def test_reading_a_sample_does_not_change_the_order_of_the_rows(monkeypatch):
+    monkeypatch.setattr(postgresql_rows, "BATCH_ROWS", 20_000)
+    # The server shares scans only of tables that are larger than a quarter of its buffers.
+    with run_postgresql("UTC", "-c shared_buffers=1MB") as url, open_engine(url) as engine:
+        engine.connection.readonly = False
+        engine.run("create table t as select generate_series(1, 60000) as n")
+        next(engine.open_row_reader("t"))
+
+        assert engine.open_row_reader("t").read_all()["n"][0].as_py() == 1
 
 
 def test_session_formats_do_not_change_values_but_a_view_keeps_the_time_zone(warehouse):

@@ -7,6 +7,7 @@ from decimal import Decimal
 from typing import Any
 
 import pandas as pd
+import pyarrow as pa
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -20,6 +21,7 @@ from comity.steps.tables.arrow import (
 )
 from comity.steps.tables.csv_cells import (
     BLOCK_BYTES,
+    format_dates,
     read_csv_header,
     read_csv_strings,
     serialize_frame_to_csv,
@@ -167,3 +169,20 @@ def test_decimals_and_dates_keep_their_type_under_any_name(
 ) -> None:
     data = serialize_table(convert_to_arrow(pd.DataFrame({**others, name: values})), "csv")
     assert convert_to_arrow(parse_frame(data))[name].to_pylist() == values
+
+
+@pytest.mark.parametrize(
+    ("unit", "zone", "value", "text"),
+    [
+        ("s", "UTC", 0, "1970-01-01 00:00:00Z"),
+        ("s", "Etc/UTC", 0, "1970-01-01 00:00:00+00:00"),
+        ("ms", "-00:30", -1, "1969-12-31 23:29:59.999-00:30"),
+        ("s", "Europe/Oslo", 1_720_000_000, "2024-07-03 11:46:40+02:00"),
+        ("s", "Africa/Monrovia", 0, "1970-01-01 00:00:00Z"),
+        ("ns", "+05:30", 2**63 - 1, "2262-04-11 23:47:16.854775807Z"),
+    ],
+)
+def test_zoned_timestamps_have_their_offset_unless_it_would_change_the_time(unit, zone, value, text):
+    column = pa.array([value, None], pa.timestamp(unit, zone))
+
+    assert format_dates(column).to_pylist() == [text, None]
