@@ -13,18 +13,19 @@ from comity.node.client.lease_schemas import LeaseConflict, LeaseEndRequest, Lea
 from comity.node.client.step_schemas import InputSpec, OutputSpec, StepRequest
 from comity.node.client.stored_data_schemas import PartitionName
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
+from comity.node.derived_state.recipients import get_feed_asset, list_recipients
 from comity.node.intents.drafting.credentials_and_tickets import predict_environment
 from comity.node.intents.drafting.drafts import RUN_ID_CHARS_MAX, is_covered_by_audit_mode, is_governed
 from comity.node.intents.execution.delivery_observations import require_route
 from comity.node.messages.escaping import escape_inline
-from comity.protocol.serialization.identifiers import sha256
+from comity.protocol.serialization.identifiers import PRODUCTION, sha256
 
 routes = create_role_routes("bridge")
 
 
 @routes.post("/leases", LeaseResponse)
 async def request_lease(at: NodeContextParam, body: LeaseRequest) -> Response:
-    """Request or renew a step's lease on its outputs and inputs, or an export's lease on its destination."""
+    """Request or renew a step's lease on its assets, or an export's lease on its destination or recipient."""
     return await at.call_and_respond(_update_lease, at, body)
 
 
@@ -54,7 +55,12 @@ def _update_lease(at: RequestContext, request: LeaseRequest) -> LeaseResponse:
     if lease is None:
         if request.is_renewal:
             return LeaseResponse("lost")
-        lease = _build_destination_lease(at, request) if request.version else _build_lease(at, request)
+        if request.version:
+            lease = _build_destination_lease(at, request)
+        elif request.recipient:
+            lease = _build_recipient_lease(at, request)
+        else:
+            lease = _build_lease(at, request)
         if lease is None:
             return LeaseResponse("unneeded")
         queue.add(key, lease)
@@ -115,6 +121,24 @@ def _build_destination_lease(at: RequestContext, request: LeaseRequest) -> Lease
         inputs={},
         destination=sha256(require_route(core, version).destination.encode()).hex(),
         version=version.id.hex(),
+        is_revocable=True,
+    )
+
+
+def _build_recipient_lease(at: RequestContext, request: LeaseRequest) -> Lease | None:
+    """Return a lease on a recipient's deliveries, or `None` if the caller may send none of its files."""
+    entries = (each.entry for each in list_recipients(at.core) if each.entry.key == request.recipient)
+    assets = (get_feed_asset(at.core, feed) for entry in entries for feed in entry.files)
+    if not any(at.is_asset_in_scope(asset, PRODUCTION) for asset in assets):
+        return None
+    return Lease(
+        caller=_get_caller(at),
+        realm=PRODUCTION,
+        run=escape_inline(request.run[:RUN_ID_CHARS_MAX]),
+        step=escape_inline(request.step[:RUN_ID_CHARS_MAX]),
+        outputs={},
+        inputs={},
+        destination=f"recipient {request.recipient}",
         is_revocable=True,
     )
 

@@ -273,7 +273,8 @@ def describe_row(row: ReportRow, format_version: int = NEWEST_FORMAT) -> str:
         sentences = _describe_request(row, wording, format_version)
     # For an adoption, Comity observed the stored data, but not the write that this sentence would claim.
     if row.basis and (row.basis, row.status) != ("observed", "adopted"):
-        sentences.append(wording(f"basis.{row.basis}"))
+        is_upload = row.outcome == DELIVERY_OUTCOME and format_version >= RECIPIENTS_FORMAT
+        sentences.append(wording("basis.observed_by_job" if is_upload else f"basis.{row.basis}"))
     sentences.append(wording("row.taken_back", count=len(row.taken_back)) if row.taken_back else "")
     return " ".join(filter(None, sentences))
 

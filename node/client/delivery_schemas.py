@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from comity.libraries.openpgp import KeyDetails
+from comity.node.client.file_layout import ColumnTypes
 
 DBT_ORCHESTRATOR: Final = "dbt"
 """The orchestrator in the intents of `comity dbt`."""
@@ -76,6 +77,7 @@ class SendCheckRequest:
     """The fewest rows that may be sent. A higher minimum in the feed's entry still applies."""
     max_shrink: int | None = None
     """The percentage of the last delivery's rows that may be missing. It replaces the limit in the feed's entry."""
+    types: ColumnTypes = field(default_factory=ColumnTypes)
 
 
 @dataclass(frozen=True, slots=True)

@@ -168,6 +168,8 @@ class ExportRun(TypedDict):
     """The delivery of that version. Null if it is not confirmed."""
     source_rows: int | None
     """The number of rows in the source's record, or that the export job counted for an approval. Null if unknown."""
+    has_failed: bool
+    """Whether the attempt to send that version has failed, so that the destination is known not to have it."""
     is_send_refused: bool
     """Whether the version failed the node's last check before sending."""
     overtaken_by: str

@@ -6,7 +6,7 @@ import codecs
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field, fields, replace
-from typing import Final, Literal
+from typing import Final, Literal, TypeAlias
 
 from comity.protocol.errors import ConfigError
 
@@ -17,7 +17,15 @@ DECIMAL_PLACES_MAX: Final = 38
 DATE_FIELD: Final = re.compile(r"(%3f|%.?)")
 DATE_FIELDS: Final = ("%Y", "%y", "%m", "%b", "%d", "%H", "%M", "%S", "%3f", "%f", "%%")
 QUOTED_EMPTY: Final = '""'
+ColumnKind: TypeAlias = Literal["boolean", "date", "timestamp", "decimal", "other"]
+"""The types that a layout has settings for. `decimal` includes floating-point numbers, but not integers."""
 
+_KIND_SETTINGS: Final[dict[ColumnKind, tuple[str, ...]]] = {
+    "boolean": ("true", "false"),
+    "date": ("date_format",),
+    "timestamp": ("timestamp_format",),
+    "decimal": ("decimal_separator", "decimal_places"),
+}
 _ENCODING: Final = re.compile(r"utf-(8|16|32).*|ascii|(iso8859-|cp|mac-|koi8|shift_jis|euc_|gb|big5).*")
 """Matches Python's names for character sets, but not for codecs that escape text."""
 _SEPARATORS: Final = {"tsv": "\t", "psv": "|"}
@@ -87,6 +95,15 @@ class FileLayout:
     def is_default(self) -> bool:
         return self in (FileLayout(), FileLayout(separator=","))
 
+    def list_formatted_kinds(self) -> list[ColumnKind]:
+        """Return the kinds of column that this layout writes differently from the default one."""
+        default = FileLayout()
+        return [
+            kind
+            for kind, settings in _KIND_SETTINGS.items()
+            if any(getattr(self, setting) != getattr(default, setting) for setting in settings)
+        ]
+
     def iter_changes(self, before: FileLayout) -> Iterator[str]:
         """Yield a phrase for each setting that differs from an earlier layout's."""
         for setting in fields(self):
@@ -103,6 +120,16 @@ class FileLayout:
             return str(value).lower()
         is_unset = value is None or (value == "" and setting != "null")
         return "the default" if is_unset else repr(value)
+
+
+@dataclass(frozen=True, slots=True)
+class ColumnTypes:
+    """The types by which a layout chose the formats of a file's columns."""
+
+    kinds: dict[str, ColumnKind] = field(default_factory=dict[str, ColumnKind])
+    """The kind of each column that has a type, but no format of its own."""
+    guarded: list[ColumnKind] = field(default_factory=list[ColumnKind])
+    """The kinds that no column may have gained or lost since the last delivery."""
 
 
 def resolve_layout(layout: FileLayout, file_name: str) -> FileLayout:

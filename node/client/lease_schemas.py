@@ -33,6 +33,8 @@ class LeaseRequest:
     """Whether a waiting step may take the lease after a few missed renewals. The holder must be able to stop safely."""
     is_renewal: bool = False
     """Whether the lease was granted earlier. If the node no longer has it, the status is then `lost`."""
+    recipient: str = ""
+    """If set, the lease is instead on the deliveries to the recipient with this key."""
 
 
 @dataclass(frozen=True, slots=True)

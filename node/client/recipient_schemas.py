@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import Final, Literal, TypeAlias
 
 from comity.libraries.openpgp import KeyDetails
-from comity.node.client.file_layout import FileLayout
+from comity.node.client.file_layout import ColumnKind, FileLayout
 from comity.node.client.file_names import has_sequence
 
 RECIPIENTS_FILE: Final = "recipients.toml"
@@ -39,12 +39,14 @@ class CsvOptions:
 
 @dataclass(frozen=True, slots=True)
 class FeedList:
-    """A filter list that a feed imports, from a file or from a table in the feed's database."""
+    """A filter list that a feed imports, from a file or a table."""
 
     asset: str
     source: str
     id_column: str
     csv: CsvOptions = field(default_factory=CsvOptions)
+    database: str = ""
+    """The URL of the table's database, or an empty string for the feed's."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,6 +181,8 @@ class Attempt:
     """The sequence number of the delivery, if it has one and the file passed its last check."""
     restore: str = ""
     """Identifies the node's latest restore at the time, if the attempt has a sequence number."""
+    column_kinds: dict[str, ColumnKind] = field(default_factory=dict[str, ColumnKind])
+    """The kinds of type by which the file's layout chose the formats of its columns."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Annotated, Final
 
+from comity.node.client.file_layout import ColumnTypes
 from comity.protocol.serialization.toml_document import Field, TomlFormat
 
 DEFAULT_MAX_SHRINK: Final = 25
@@ -25,6 +26,7 @@ class RowCheckRequest:
     min_rows: int = 0
     max_shrink: int | None = None
     name_in_zip: str = ""
+    types: ColumnTypes = field(default_factory=ColumnTypes)
 
 
 @dataclass(frozen=True, slots=True)

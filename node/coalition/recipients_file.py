@@ -80,6 +80,7 @@ _CSV: Final = {
     "units": Field(_Flag),
 }
 _LIST: Final = {
+    "from": Field(_Text),
     "table": Field(_Text),
     "file": Field(_Text),
     "id": Field(_Text, required=True),
@@ -103,7 +104,6 @@ _FEED: Final = {
 }
 _ERASURES: Final = {
     **_LIST,
-    "from": Field(_Text),
     "name": Field(_Text, required=True),
     "columns": Field(Annotated[dict[str, str], TomlFormat("a table with a column's name for each export")]),
 }
@@ -161,7 +161,7 @@ def _require_one_source_per_list(
     for index, feed in enumerate(recipient.files):
         for entry in feed.lists:
             is_file = entry.source.lower().endswith(_SUFFIXES)
-            source = (entry, "" if is_file else feed.source)
+            source = (replace(entry, database=""), "" if is_file else entry.database or feed.source)
             if seen.setdefault(entry.asset, source) != source:
                 problem = "this list has another source or settings elsewhere in the file; use the same ones"
                 raise document.build_error((recipient.key, "files", index, "lists", entry.asset), problem)
@@ -184,7 +184,7 @@ def _read_recipient(document: TomlDocument, key: str, folder: Path) -> Recipient
         key,
         values["name"],
         values["purpose"],
-        _normalize_location(document, (key, "to"), values["to"], folder.parent),
+        normalize_location(document, (key, "to"), values["to"], folder.parent),
         files,
         values.get("contact", ""),
         values.get("until", ""),
@@ -274,18 +274,15 @@ def _read_feed(document: TomlDocument, key: KeyPath, table: object) -> Feed:
 def _read_list(document: TomlDocument, key: KeyPath, table: object, feed: Mapping[str, Any]) -> FeedList:
     asset = str(key[-1])
     _require_own_asset(document, key, asset)
-    return _read_list_source(
-        document, key, asset, document.read(_LIST, key, table), has_database="table" in feed
-    )
+    values: dict[str, Any] = document.read(_LIST, key, table)
+    source = _read_list_source(document, key, asset, values, has_database="table" in feed or "from" in values)
+    return replace(source, database=values.get("from", ""))
 
 
 def _read_erasures(document: TomlDocument, key: KeyPath, table: object, files: list[Feed]) -> Erasures:
     values: dict[str, Any] = document.read(_ERASURES, key, table)
     database = values.get("from") or next((feed.source for feed in files if feed.table), "")
-    _require_no_credential(document, (*key, "from"), database)
     source = _read_list_source(document, key, "", values, has_database=bool(database))
-    if "from" in values and "file" in values:
-        raise document.build_error((*key, "from"), "this applies only to a list in a `table`; remove it")
     read_layout(document, key, {}, strip_encrypted_suffix(values["name"]))
     columns: dict[str, str] = values.get("columns", {})
     return Erasures(source, values["name"], database if "table" in values else "", columns)
@@ -297,7 +294,12 @@ def _read_list_source(
     if ("table" in values) == ("file" in values):
         raise document.build_error(key, "expected either `table` or `file`")
     if "table" in values and not has_database:
-        raise document.build_error(key, "a list can be a table only if `from` is a database; use `file`")
+        raise document.build_error(key, "add the table's database to this list as `from`, or use `file`")
+    if "from" in values and "file" in values:
+        raise document.build_error((*key, "from"), "this applies only to a list in a `table`; remove it")
+    if values.get("from", "").lower().endswith(_SUFFIXES):
+        raise document.build_error((*key, "from"), "expected a database; put a list's file in `file`")
+    _require_no_credential(document, (*key, "from"), values.get("from", ""))
     source = values.get("table") or values["file"]
     _require_no_credential(document, key, source)
     if ("file" in values) != source.lower().endswith(_SUFFIXES):
@@ -318,7 +320,7 @@ def _require_no_credential(document: TomlDocument, key: KeyPath, url: str) -> No
         raise document.build_error(key, problem)
 
 
-def _normalize_location(document: TomlDocument, key: KeyPath, text: str, project: Path) -> str:
+def normalize_location(document: TomlDocument, key: KeyPath, text: str, project: Path) -> str:
     """Spell a directory as `comity export` displays the files in it."""
     _require_no_credential(document, key, text)
     if text.lower().endswith(_SUFFIXES):

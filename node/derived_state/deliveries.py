@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from comity.node.client.delivery_schemas import EXPORT_ORCHESTRATOR, ExportRoute
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import get_crossing_slots, list_linked_intents, load_intent_state
+from comity.node.derived_state.export_attempts import derive_version_status, find_attempt, identify_version
 from comity.node.derived_state.versions import (
     Version,
     list_intent_execution_records,
@@ -58,9 +59,15 @@ def summarize_export_run(core: CoalitionCore, intent: VerifiedRecord[Intent]) ->
         "destination": route.destination,
         "version": version.id.hex() if version is not None else "",
         "delivery": _summarize_delivery(core, version) if version is not None else None,
+        "has_failed": version is not None and _has_failed(core, version, intent.id),
         "is_send_refused": state.is_send_refused,
         "overtaken_by": state.overtaken_by,
     }
+
+
+def _has_failed(core: CoalitionCore, version: Version, intent_id: bytes) -> bool:
+    attempt = find_attempt(core, version.body.asset, identify_version(core, version))
+    return derive_version_status(core, version.id, intent_id, attempt) == "failed"
 
 
 def _list_source_assets(core: CoalitionCore, intent_id: bytes) -> list[str]:

@@ -12,11 +12,19 @@ from typing import Final
 
 import msgspec
 
-from comity.node.client.recipient_schemas import Attempt, FeedState, FeedStatus, PublishedRecipient
+from comity.node.client.recipient_schemas import (
+    Attempt,
+    AttemptStatus,
+    FeedState,
+    FeedStatus,
+    PublishedRecipient,
+)
 from comity.node.core.core import CoalitionCore
+from comity.node.core.crossings import load_intent_state
 from comity.node.derived_state.recipients import find_feed, get_feed_asset, list_recipients
+from comity.node.derived_state.versions import Version, list_records_across_coalitions
 from comity.node.store.rows import DAY_S
-from comity.node.store.state_rows import AttemptRow
+from comity.node.store.state_rows import AttemptRow, DeliveryRow
 
 PROBLEM_STATES: Final[tuple[FeedState, ...]] = ("failed", "unconfirmed", "overdue")
 UNSENT_EXPORT_SHOWN_S: Final = 7 * DAY_S
@@ -29,6 +37,29 @@ def list_attempts(core: CoalitionCore, asset: str = "") -> list[Attempt]:
     """Return the attempts to send one export or all exports, oldest first."""
     rows = core.coalitions.node_state.find_all(AttemptRow, *filter(None, [asset]))
     return [_DECODER.decode(row.attempt) for row in sorted(rows, key=lambda row: (row.at, row.number))]
+
+
+def identify_version(core: CoalitionCore, version: Version) -> str:
+    """Return the ID under which a version's attempt is saved, whichever coalition's record is given."""
+    return min(record.id for _, record in list_records_across_coalitions(core, version)).hex()
+
+
+def find_attempt(core: CoalitionCore, asset: str, name: str) -> Attempt | None:
+    """Return the attempt that is saved under the ID of its version or, if it has none, of its run."""
+    row = core.coalitions.node_state.find(AttemptRow, asset, name)
+    return _DECODER.decode(row.attempt) if row is not None else None
+
+
+def derive_version_status(
+    core: CoalitionCore, version_id: bytes, intent: bytes, attempt: Attempt | None
+) -> AttemptStatus:
+    """Return whether a version was sent. Every view uses this status, so that they can't contradict each other."""
+    if core.store.find(DeliveryRow, version_id) is not None:
+        return "delivered"
+    if attempt is not None:
+        return attempt.status
+    # The version may be older than 0.9.0, or a restore may have lost its attempt.
+    return "failed" if load_intent_state(core, intent).is_send_refused else "unconfirmed"
 
 
 def list_feed_statuses(core: CoalitionCore) -> list[FeedStatus]:

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import base64
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from pathlib import Path
 from typing import Any, Final
 
 from comity.attestation.authority.signing import compute_key_id
@@ -15,13 +17,17 @@ from comity.libraries.os_utils.process_lock import is_node_process_running
 from comity.node.client import NodeClient, NodeError, NodeNotRunningError
 from comity.node.client.export_responses import ExportsResponse
 from comity.node.client.governance_schemas import DecisionTrialRequest, DraftPolicies
+from comity.node.client.local_node import RULES_FOLDER
 from comity.node.client.node_errors import NodeStartingError
 from comity.node.client.problems import format_truncated_list
+from comity.node.client.recipient_client import fetch_recipients
+from comity.node.client.recipient_schemas import RECIPIENTS_FILE
 from comity.node.client.share_client import list_shares
 from comity.node.client.workload_schemas import parse_workload_name
 from comity.node.clock import HOUR_S
 from comity.node.coalition.coalition_file import read_coalition_file
 from comity.node.coalition.epoch_signing import decode_epoch
+from comity.node.coalition.recipients_file import read_recipients
 from comity.node.maintenance.doctor_findings import (
     DoctorContext,
     DoctorFinding,
@@ -559,6 +565,26 @@ def check_feeds(context: DoctorContext) -> Iterator[DoctorFinding]:
             yield build_ok_finding(check, result)
 
 
+def check_unpublished_recipients(context: DoctorContext) -> Iterator[DoctorFinding]:
+    """Warn if the project's recipients in the current directory differ from the node's."""
+    path = Path(RULES_FOLDER, RECIPIENTS_FILE)
+    if not context.is_responding or not path.is_file():
+        return
+    try:
+        recipients = fetch_recipients(_create_client(context)).recipients
+    except (NodeError, ConfigError):
+        yield build_skipped_finding("feeds", _NOT_RESPONDING_MESSAGE)
+        return
+    published = {each.entry.key: each.entry for each in recipients if each.state != "removed"}
+    # Publishing reports the file's mistakes.
+    with suppress(ConfigError):
+        edited = read_recipients(path, {entry.purpose for entry in published.values()})
+        if {entry.key: entry for entry in edited} == published:
+            return
+    text = f"{path} differs from the node's recipients. Edits take effect only after you publish them."
+    yield build_warning_finding("feeds", text, "comity policy publish", about=RECIPIENTS_FILE)
+
+
 def _format_asset_names(ids: Iterable[str]) -> str:
     return format_truncated_list([AssetName.from_id(asset).unescaped_path for asset in ids])
 
@@ -576,4 +602,5 @@ CHECKS: Final = (
     check_shares,
     check_opt_out_lists,
     check_feeds,
+    check_unpublished_recipients,
 )

@@ -37,10 +37,10 @@ def format_summary_caveat(explanations: Sequence[WhyResponse]) -> str:
     }
     caveat = next((f" {caveat}" for code, caveat in _CAVEATS.items() if code in codes), "")
     undelivered = [export for explanation in explanations for export in _iter_undelivered(explanation)]
-    if not all(export["is_send_refused"] for export in undelivered):
+    if not all(export["has_failed"] for export in undelivered):
         return f"{caveat} Warning: delivery not confirmed."
     if undelivered:
-        return f"{caveat} Warning: a version failed the last check, and was not delivered."
+        return f"{caveat} Warning: a version was not delivered."
     return caveat
 
 

@@ -43,8 +43,10 @@ def _describe_rows(export: ExportRun) -> list[str]:
 
 def _describe_delivery(export: ExportRun) -> str:
     delivery = export["delivery"]
-    if delivery is None and export["is_send_refused"]:
+    if export["has_failed"] and export["is_send_refused"]:
         return "not delivered. This version failed the node's last check before sending."
+    if export["has_failed"]:
+        return "not delivered. The export job reported that it didn't send this version."
     if delivery is None:
         return (
             "delivery not confirmed. The export job hasn't reported an upload, so the destination may or may not have"

@@ -109,7 +109,13 @@ def _may_be_running(feed: FeedStatus) -> bool:
 
 
 def _format_rerun(feed: FeedStatus) -> str:
-    return f"comity export --recipient {quote_for_shell(feed.recipient)}" if feed.recipient else ""
+    if not feed.recipient:
+        return ""
+    command = f"comity export --recipient {quote_for_shell(feed.recipient)}"
+    attempt = feed.last_attempt
+    if attempt is not None and attempt.status != "delivered" and attempt.date:
+        command += f" --date {quote_for_shell(attempt.date)}"
+    return command
 
 
 def _describe_feed(name: str, feed: FeedStatus) -> str:

@@ -96,6 +96,4 @@ class ExportAttempt:
             return "export_interrupted"
         if isinstance(error, ConfigError):
             return "config_wrong"
-        cause = next(iter(list_cause_codes(error)), "export_failed")
-        is_rejected = cause == "delivery_not_confirmed" and not self.may_have_arrived
-        return "file_unusable" if is_rejected else cause
+        return next(iter(list_cause_codes(error)), "export_failed")

@@ -157,14 +157,14 @@ class Export:
             source = self._create_file_source(entry.source, entry.csv)
             source.expected_columns = ExpectedColumns.from_names([entry.id_column], is_list=True)
             return source
-        if not self._options.table or "://" in entry.source:
+        if not (self._options.table or entry.database) or "://" in entry.source:
             raise ConfigError(
                 f"The source of the list {entry.asset} must be a .csv or .parquet file, or the name of a table in"
                 " the --from database."
             )
         from comity.steps.export.table_source import TableSource
 
-        return TableSource(self._options.source, entry.source, is_list=True)
+        return TableSource(entry.database or self._options.source, entry.source, is_list=True)
 
     def run(self) -> None:
         """Send the export, and fill in `report`.
@@ -224,6 +224,7 @@ class Export:
             self._attempt.sequence,
             self._options.min_rows,
             self._options.max_shrink,
+            output.writer.describe_types(accepts_changes=self._options.accepts_types),
         )
         return StagedFile(
             file=file,

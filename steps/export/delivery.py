@@ -95,6 +95,11 @@ class Delivery:
                 if self._manifest is not None:
                     self._upload(build_manifest(uploads, self._manifest))
                 self._confirm()
+        except KeyboardInterrupt:
+            for each in self._files:
+                if not each.attempt.may_have_arrived:
+                    each.report.withdraw_version()
+            raise
         except (ListChangedError, StepError, NodeError) as exc:
             for each in self._files:
                 is_unknown = isinstance(exc, DeliveryError) and each.report.has_begun_upload
@@ -170,6 +175,9 @@ class Delivery:
             )
         except (FileError, ConfigError) as exc:
             problem = f"The upload{'' if upload.contents else ' of the manifest'} failed: {as_sentence(exc)}"
+            if not any(each.attempt.may_have_arrived for each in files):
+                text = f"{problem} Run the export again."
+                raise StepRefused(text, [CodedReason("file_unusable", message=text)]) from exc
             raise DeliveryError(problem, can_rerun=not isinstance(exc, RenameFailedError)) from exc
         for each in upload.contents:
             each.report.sha256 = uploaded.sha256

@@ -84,7 +84,10 @@ class DryRun(Export):
             preview.compare_with(last)
         options = self._options
         limits = (not options.allows_empty, options.min_rows, options.max_shrink)
-        check = RowCheckRequest(escape_asset_name(name), route.destination, rows, *limits, route.name_in_zip)
+        types = output.writer.describe_types(accepts_changes=options.accepts_types)
+        check = RowCheckRequest(
+            escape_asset_name(name), route.destination, rows, *limits, route.name_in_zip, types
+        )
         require_predicted_rows(self.client, check)
         self.report.outcome = "dry_run"
 

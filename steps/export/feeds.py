@@ -97,7 +97,7 @@ def build_feed_options(
 ) -> ExportOptions:
     """Add a feed's settings to the options that apply to the whole job."""
     lists = [
-        ListImport(each.asset, each.source, each.id_column, CsvSettings(**asdict(each.csv)))
+        ListImport(each.asset, each.source, each.id_column, CsvSettings(**asdict(each.csv)), each.database)
         for each in feed.lists
     ]
     return replace(

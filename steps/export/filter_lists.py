@@ -31,12 +31,13 @@ from comity.steps.tables.pandas_types import STRING_TYPES
 
 @dataclass(frozen=True, slots=True)
 class ListImport:
-    """A filter list to import from a file, or from a table in the export's database."""
+    """A filter list to import from a file, or from a table in `database`, which is the export's by default."""
 
     asset: str
     source: str = field(repr=False)
     id_column: str
     csv: CsvSettings = field(default_factory=CsvSettings)
+    database: str = field(default="", repr=False)
 
     @contextmanager
     def take_turn(self, client: RetryingClient, step: StepRequest) -> Generator[Callable[[], None]]:

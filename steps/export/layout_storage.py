@@ -13,8 +13,9 @@ from pathlib import Path
 from typing import Any, BinaryIO, Final
 
 from comity.node.client import PermittedOutput
-from comity.node.client.file_layout import LAYOUT_MEDIA_TYPE, FileLayout
+from comity.node.client.file_layout import LAYOUT_MEDIA_TYPE, ColumnKind, ColumnTypes, FileLayout
 from comity.steps.enforcement.checking import TableToCheck, require_within_permit
+from comity.steps.export.column_kinds import list_column_kinds
 from comity.steps.storage.declared_columns import DeclaredColumns, validate_declared_columns
 from comity.steps.storage.disk.asset_folder import AssetFolder
 from comity.steps.storage.files.named_file import NamedFileStore, NamedTableStorage
@@ -36,6 +37,11 @@ class ExportWriter:
     layout: FileLayout
     _stable_types: dict[str, Any] = field(default_factory=dict[str, Any])
     _replaced: Collection[str] = ()
+    _kinds: dict[str, ColumnKind] = field(default_factory=dict[str, ColumnKind])
+
+    def describe_types(self, *, accepts_changes: bool) -> ColumnTypes:
+        """Return the types of the columns that have been formatted, for the node's last check."""
+        return ColumnTypes(self._kinds, [] if accepts_changes else self.layout.list_formatted_kinds())
 
     def note_source(self, schema: Any, replaced: Collection[str]) -> None:
         """Remember the source's stable types, because applying a permit removes them with all other metadata."""
@@ -60,6 +66,7 @@ class ExportWriter:
     def iter_text(self, table: BatchedTable) -> Iterator[bytes]:
         types = self._select_stable_types(table.schema)
         numbers = [name for name, kind in types.items() if pa.types.is_decimal(kind)]
+        self._kinds = list_column_kinds(table.schema, self.layout, numbers)
         return LayoutWriter(table, self.layout, numbers).iter_chunks()
 
     def count_writable_rows(self, table: BatchedTable, file_format: FileFormat) -> int:

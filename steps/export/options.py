@@ -45,6 +45,7 @@ class ExportOptions:
     encrypt_to: str = ""
     min_rows: int = 0
     max_shrink: int | None = None
+    accepts_types: bool = False
     confirmed_erasures: int = 0
     is_direct_upload: bool = False
     name_in_zip: str = ""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 import uuid
 from collections import defaultdict
 from collections.abc import Callable, Generator, Sequence
@@ -9,8 +10,9 @@ from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
-from comity.node.client import CodedReason, NodeClient, PermittedOutput
+from comity.node.client import CodedReason, PermittedOutput
 from comity.node.client.file_names import NameValues, format_file_name
+from comity.node.client.lease_schemas import LeaseRequest
 from comity.node.client.recipient_schemas import Feed, RecipientEntry
 from comity.protocol.errors import ComityError
 from comity.steps.export import feeds
@@ -25,6 +27,8 @@ from comity.steps.export.options import ExportOptions
 from comity.steps.export.packing import StagedFile
 from comity.steps.export.report import ExportReport
 from comity.steps.lifecycle.errors import StepDeferred, StepRefused
+from comity.steps.lifecycle.leases import hold_requested_lease
+from comity.steps.node_access.retrying_client import RetryingClient
 from comity.steps.python_api.step import log
 
 if TYPE_CHECKING:
@@ -58,7 +62,7 @@ class RecipientDelivery:
 
     def __init__(
         self,
-        client: NodeClient,
+        client: RetryingClient,
         entry: RecipientEntry,
         common: ExportOptions,
         values: NameValues,
@@ -82,12 +86,28 @@ class RecipientDelivery:
             )
             self.runs.append(FeedRun(feed, attempt, ExportReport(feed.export, destination=entry.to)))
 
+    @contextmanager
+    def take_turn(self) -> Generator[None]:
+        """Wait for any other job's delivery to the recipient, which may use up a number. Call `run` in the block."""
+        run_id = self.runs[0].attempt.run
+        key = self._entry.key
+        request = LeaseRequest(secrets.token_hex(16), run_id, key, [], is_revocable=True, recipient=key)
+        with ExitStack() as stack:
+            if not self._is_dry_run:
+                with self._blame(self.runs):
+                    stack.enter_context(hold_requested_lease(self._client, request, log.warning))
+            yield
+
     def run(self, require_current: Callable[[Feed], None], show_progress: Callable[[str], None]) -> None:
         """Send the files, and save each error in `runs` and on the node. Only an interrupt is raised.
 
         Args:
             require_current: Raises an error if a feed must not be sent.
         """
+        if self.runs[0].error is not None:
+            # The job didn't get its turn.
+            self._report_failures()
+            return
         try:
             for is_second_run in (False, True):
                 with self._blame(self.runs):

@@ -89,8 +89,8 @@ class ExportLocation(StagedLocation):
         expected: mistakes.Expectations,
         layout: FileLayout | None = None,
     ) -> None:
-        self._writer = ExportWriter(layout or FileLayout(separator=","))
-        super().__init__(asset, folder, file_format, self._writer)
+        self.writer = ExportWriter(layout or FileLayout(separator=","))
+        super().__init__(asset, folder, file_format, self.writer)
         self._file_format: FileFormat = file_format
         self._expected = expected
         self._lifecycle: StepLifecycle | None = None
@@ -98,7 +98,7 @@ class ExportLocation(StagedLocation):
 
     def count_writable_rows(self, table: BatchedTable) -> int:
         """Format and count a dry run's permitted rows, to raise the errors that writing them would."""
-        return self._writer.count_writable_rows(table, self._file_format)
+        return self.writer.count_writable_rows(table, self._file_format)
 
     def require_writable(self, lifecycle: StepLifecycle) -> None:
         super().require_writable(lifecycle)
@@ -118,7 +118,7 @@ class ExportLocation(StagedLocation):
                 " it is recorded. Require an approval of the step instead",
             )
         permitted = lifecycle.require_permitted_output(self.name, "")
-        if not self._writer.layout.is_default and permitted.asset in lifecycle.response.shared:
+        if not self.writer.layout.is_default and permitted.asset in lifecycle.response.shared:
             raise self._refuse(
                 lifecycle,
                 "it is also shared with a partner, whose node can read only the default layout. Remove the layout",
@@ -184,12 +184,12 @@ class ExportLocation(StagedLocation):
         if not self._expected.allows_missing_columns:
             mistakes.require_allowlisted_columns(sample.column_names, permitted)
         mistakes.require_layout_columns(
-            self._writer.layout,
+            self.writer.layout,
             sample.column_names,
             permitted,
             allows_missing=self._expected.allows_missing_columns,
         )
-        self._writer.note_source(sample.schema, find_replaced_columns(sample.column_names, permitted))
+        self.writer.note_source(sample.schema, find_replaced_columns(sample.column_names, permitted))
         return reader
 
 

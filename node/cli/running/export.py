@@ -103,6 +103,7 @@ def export(
     encrypt_to: export_terms.EncryptTo = None,
     min_rows: export_terms.MinRows = 0,
     max_shrink: export_terms.MaxShrink = "",
+    accept_types: export_terms.AcceptTypes = False,
     direct_upload: _DirectUpload = False,
     source_asset: declared.SourceAsset = "",
     unrecorded: declared.Unrecorded = False,
@@ -136,7 +137,6 @@ def export(
     With --recipient or --all, the exports and their settings come from the node. See docs/recipients.md.
     """
     require_tables_extra()
-    from comity.node.cli.running.export_feeds import FeedJob, FeedSelection
     from comity.steps.export.attempts import ExportAttempt
     from comity.steps.export.options import ExportOptions
     from comity.steps.tables.formats import CsvSettings
@@ -183,6 +183,7 @@ def export(
             encrypt_to=export_terms.read_key_text(encrypt_to),
             min_rows=min_rows,
             max_shrink=export_terms.parse_max_shrink(max_shrink),
+            accepts_types=accept_types,
             confirmed_erasures=confirm_erasures,
             is_direct_upload=direct_upload,
         )
@@ -193,10 +194,10 @@ def export(
             )
         _run_export(options, attempt, bundle, as_json=at.as_json)
         return
-    if recipients and all_recipients:
-        raise ConfigError("Pass either --recipient or --all.")
-    if max_shrink and all_recipients:
-        raise ConfigError("--max-shrink would apply to every feed. Replace --all with --recipient.")
+    from comity.node.cli.running.export_feeds import FeedJob, FeedSelection
+
+    if all_recipients:
+        _require_options_for_all(options, recipients or [])
     _require_only_job_options(options, bundle)
     FeedJob(at, options, FeedSelection(recipients or [], day, missing, dry_run, yes, sequence)).run()
 
@@ -211,6 +212,7 @@ def _record_told_by_hand(at: CommonOptions, recipient: str, *, is_dry_run: bool)
 def _run_export(
     options: ExportOptions, attempt: ExportAttempt, bundle: Path | None, *, as_json: bool
 ) -> None:
+    from comity.node.cli.running.export_unpublished import require_destination_in_file
     from comity.steps.export.command import Export
     from comity.steps.export.dry_run import DryRun
     from comity.steps.lifecycle.errors import StepError
@@ -227,6 +229,7 @@ def _run_export(
                 _require_bundle_path(bundle, job.report.destination)
         try:
             with attempt.report_failures():
+                require_destination_in_file(job, options)
                 job.run()
         except StepError as exc:
             error = exc
@@ -241,13 +244,22 @@ def _run_export(
         _report_delivery(job, bundle, as_json=as_json)
 
 
+def _require_options_for_all(options: ExportOptions, recipients: list[str]) -> None:
+    """Refuse the options that `--all` can't be combined with."""
+    if recipients:
+        raise ConfigError("Pass either --recipient or --all.")
+    if options.max_shrink is not None or options.accepts_types:
+        option = "--accept-types" if options.accepts_types else "--max-shrink"
+        raise ConfigError(f"{option} would apply to every feed. Replace --all with --recipient.")
+
+
 def _require_only_job_options(options: ExportOptions, bundle: Path | None) -> None:
     """Refuse the options that a recipient's entry specifies, so that a command line can't override a reviewed feed."""
     if bundle is not None or options.has_feed_settings:
         raise ConfigError(
             f"With --recipient or --all, each feed's settings come from comity/{RECIPIENTS_FILE}. Remove ASSET and all"
             " options except --date, --sequence, --missing, --max-shrink, --confirm-erasures, --dry-run, --yes, --wait,"
-            " --credential, --ticket, --home, and --json."
+            " --accept-types, --credential, --ticket, --home, and --json."
         )
 
 

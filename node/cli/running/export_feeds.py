@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass
-from datetime import UTC, date, datetime
+from datetime import UTC, date, datetime, timedelta
+from typing import Final
 
 import typer
 
@@ -22,14 +23,18 @@ from comity.node.client.recipient_client import fetch_job_recipients
 from comity.node.client.recipient_schemas import Feed, PublishedRecipient
 from comity.protocol.errors import ComityError, ConfigError
 from comity.steps.export import feeds
-from comity.steps.export.attempts import is_waiting_for_decision
+from comity.steps.export.attempts import ExportAttempt, is_waiting_for_decision
 from comity.steps.export.command import connect_to_node
-from comity.steps.export.erasure_notice import ErasureList
+from comity.steps.export.erasure_notice import NOTICE_LABEL, ErasureList
+from comity.steps.export.filter_lists import ListImport
 from comity.steps.export.options import ExportOptions
 from comity.steps.export.project import find_export_project
 from comity.steps.export.recipient_delivery import FeedRun, RecipientDelivery
+from comity.steps.export.report import ExportReport
 from comity.steps.lifecycle.errors import StepError, StepRefused
 from comity.steps.node_access.node_location import find_configured_node
+
+_DATE_QUESTION: Final = "Send them anyway?"
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,12 +70,12 @@ class FeedJob:
 
     def run(self) -> None:
         """Send each recipient's files and print their results, and then exit with the status of the worst one."""
-        skipped = self._plan()
+        risks = self._confirm_date()
         for recipient in self._recipients:
-            if reason := skipped.get(recipient.entry.key):
-                for feed in recipient.entry.files:
-                    result = {"outcome": "skipped", "reason": reason}
-                    self._show(recipient, feed, "skipped", result, f"Skipped. {reason}")
+            if risk := risks.get(recipient.entry.key):
+                self._refuse_date(recipient, risk)
+            elif reason := self._find_skip_reason(recipient):
+                self._skip(recipient, reason)
                 self._report_untold(recipient)
             else:
                 self._send(recipient)
@@ -94,30 +99,62 @@ class FeedJob:
         except ComityError as exc:
             print_to_stderr(f"The warnings about the erasures of {entry.key} may be outdated. {exc}")
 
-    def _plan(self) -> dict[str, str]:
-        """Return why each skipped recipient is skipped, by key, and confirm an outdated date for the others."""
+    def _find_skip_reason(self, recipient: PublishedRecipient) -> str:
+        """Return why the job sends a recipient nothing, or an empty string."""
+        if reason := feeds.describe_stop(recipient):
+            return "" if self._selection.keys else reason
+        if self._selection.is_missing_only:
+            dates, _ = feeds.fetch_delivered_dates(self._client, recipient.entry)
+            if self._day.isoformat() in dates:
+                return f"Already delivered for {self._day}."
+        return ""
+
+    def _confirm_date(self) -> dict[str, str]:
+        """Confirm a doubtful date, and return the risk for each recipient that lacks its confirmation, by key."""
         selection = self._selection
-        day = self._day.isoformat()
-        skipped: dict[str, str] = {}
-        ahead: list[str] = []
-        for recipient in self._recipients:
-            key = recipient.entry.key
-            if reason := feeds.describe_stop(recipient):
-                if not selection.keys:
-                    skipped[key] = reason
-            elif selection.is_missing_only or selection.day:
-                dates, latest = feeds.fetch_delivered_dates(self._client, recipient.entry)
-                if selection.is_missing_only and day in dates:
-                    skipped[key] = f"Already delivered for {day}."
-                elif selection.day and latest > day:
-                    ahead.append(f"{key} ({latest})")
-        if ahead and not (selection.is_confirmed or selection.is_dry_run):
-            risk = (
-                f"--date only names the files, so the files for {day} would contain today's data. A later date has"
-                f" already been delivered to {', '.join(ahead)}."
-            )
-            confirm_risk(self._at, risk, "Send them anyway?")
-        return skipped
+        if not selection.day or selection.is_confirmed or selection.is_dry_run:
+            return {}
+        risk = f"--date only names the files, so the files for {self._day} would contain today's data."
+
+        # The next day has already begun in some time zones.
+        today = date.fromisoformat(self._today)
+        if self._day > today + timedelta(days=1):
+            confirm_risk(self._at, f"{risk} Today is {today}.", _DATE_QUESTION)
+        if self._day >= today:
+            return {}
+
+        due = [each for each in self._recipients if not self._find_skip_reason(each)]
+        ahead: dict[str, str] = {}
+        for recipient in due:
+            _, latest = feeds.fetch_delivered_dates(self._client, recipient.entry)
+            if latest > self._day.isoformat() and not feeds.describe_stop(recipient):
+                ahead[recipient.entry.key] = f"{recipient.entry.key} ({latest})"
+        if not ahead:
+            return {}
+        risk += " A later date has already been delivered to"
+        summary = f"{risk} {', '.join(ahead.values())}."
+        if len(ahead) == len(due):
+            confirm_risk(self._at, summary, _DATE_QUESTION)
+            return {}
+
+        # The other recipients get their files whatever the answer is.
+        if self._at.is_interactive and typer.confirm(f"{summary} {_DATE_QUESTION}"):
+            return {}
+        return {key: f"{risk} {label}." for key, label in ahead.items()}
+
+    def _skip(self, recipient: PublishedRecipient, reason: str) -> None:
+        for feed in recipient.entry.files:
+            result = {"outcome": "skipped", "reason": reason}
+            self._show(recipient, feed, "skipped", result, f"Skipped. {reason}")
+
+    def _refuse_date(self, recipient: PublishedRecipient, risk: str) -> None:
+        """Show that a recipient's files weren't sent. No attempt is saved, because its feeds are healthy."""
+        entry = recipient.entry
+        command = f"comity export --recipient {entry.key} --date {self._day} --yes"
+        error = ConfigError(f"{risk} To accept this risk, run `{command}`.")
+        for feed in entry.files:
+            report = ExportReport(feed.export, destination=entry.to)
+            self._show_result(recipient, FeedRun(feed, ExportAttempt("", None), report, error=error))
 
     def _send(self, recipient: PublishedRecipient) -> None:
         entry = recipient.entry
@@ -133,12 +170,21 @@ class FeedJob:
             self._client, entry, self._common, values, self._imported_lists, is_dry_run=selection.is_dry_run
         )
         try:
-            with export_output.show_export_progress(as_json=self._at.as_json) as progress:
-                delivery.run(require_current, progress.update)
+            with (
+                export_output.show_export_progress(as_json=self._at.as_json) as progress,
+                delivery.take_turn(),
+            ):
+                # An overlapping job may have delivered the files while this one waited.
+                reason = self._find_skip_reason(recipient)
+                if not reason:
+                    delivery.run(require_current, progress.update)
         except KeyboardInterrupt:
             states = dict.fromkeys(run.report.describe_failure() for run in delivery.runs)
             print_to_stderr(f"Interrupted. {' '.join(states)} The remaining recipients were not tried.")
             raise
+        if reason:
+            self._skip(recipient, reason)
+            return
         for run in delivery.runs:
             self._show_result(recipient, run)
         if delivery.notice is not None:
@@ -159,9 +205,10 @@ class FeedJob:
             self._show(recipient, run.feed, report.outcome, asdict(report), *lines)
             return
         error = _convert_to_step_error(run.error)
-        message = convert_advice_to_entry(
-            str(error), recipient.entry.key, run.job.current_list if run.job else None
-        )
+        failed_list = run.job.current_list if run.job else None
+        if run.job is None and run.feed.export == NOTICE_LABEL:
+            failed_list = ListImport(f"{recipient.entry.key}.erasures", "", "")
+        message = convert_advice_to_entry(str(error), recipient.entry.key, failed_list)
         result = export_output.build_failure_json(report, error, message)
         status = "waiting" if is_waiting_for_decision(error) else "failed"
         self._show(

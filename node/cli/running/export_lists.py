@@ -19,6 +19,7 @@ _CSV_SETTING: Final = re.compile(r"`(separator|encoding|header|decimal|units)(?:
 _IMPORT_ADVICE: Final = re.compile(r"Import it again, by running `comity export` with `--list [^`]*`\.")
 _ENTRY_SETTINGS: Final[tuple[tuple[str, Callable[[re.Match[str]], str]], ...]] = (
     (_CSV_SETTING.pattern, lambda match: f"`csv = {{ {match[1]} = {match[2] or '...'} }}`"),
+    (r"`--layout (\w+)=([^`]+)`", lambda match: f'`{match[1]} = "{match[2]}"` in `layout`'),
     (r"`?--(allow-[a-z-]+|unrecorded)`?", lambda match: f"`{match[1].replace('-', '_')} = true`"),
     (r"`--source-asset '?([^`']+)'?`", lambda match: f'`source_asset = "{match[1]}"`'),
     (

@@ -55,7 +55,7 @@ Missing = Annotated[
     bool, declare_flag("--missing", "Skip each recipient that has all of its files for the date.")
 ]
 Day = Annotated[str, declare_option("YYYY-MM-DD", _DATE_HELP, "--date")]
-Yes = Annotated[bool, declare_flag("--yes", "Use --date even if a later date has been delivered.")]
+Yes = Annotated[bool, declare_flag("--yes", "Use a --date that is in the future, or before a delivered one.")]
 DryRun = Annotated[
     bool, declare_flag("--dry-run", "Show the columns, row counts, and changes, and send nothing.")
 ]

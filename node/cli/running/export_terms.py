@@ -1,11 +1,11 @@
-"""Declares and parses the options of `comity export` for encryption and for the limits on its rows."""
+"""Declares and parses the options of `comity export` for encryption, and for the checks of its rows and types."""
 
 from __future__ import annotations
 
 from pathlib import Path
 from typing import Annotated, Final
 
-from comity.node.cli.terminal.options import declare_number_option, declare_option
+from comity.node.cli.terminal.options import declare_flag, declare_number_option, declare_option
 from comity.protocol.errors import ConfigError
 from comity.protocol.limits import INT_MAX
 
@@ -21,6 +21,9 @@ MinRows = Annotated[
     int, declare_number_option(0, INT_MAX, "Refuse the file if it has fewer rows.", metavar="ROWS")
 ]
 MaxShrink = Annotated[str, declare_option("PERCENT", _SHRINK_HELP)]
+AcceptTypes = Annotated[
+    bool, declare_flag("--accept-types", "Send a column whose new type changes its format in the layout.")
+]
 
 
 def read_key_text(path: Path | None) -> str:

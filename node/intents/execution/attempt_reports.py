@@ -16,10 +16,11 @@ from comity.node.client.file_names import SEQUENCE_MAX
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.recipient_schemas import Attempt, AttemptFailureRequest, RecipientEntry
 from comity.node.core.core import CoalitionCore
+from comity.node.derived_state.export_attempts import find_attempt, identify_version
 from comity.node.derived_state.locations import is_within
 from comity.node.derived_state.recipients import get_latest_restore, list_export_recipients
 from comity.node.derived_state.sequence_numbers import list_numbered_attempts
-from comity.node.derived_state.versions import Version, list_records_across_coalitions
+from comity.node.derived_state.versions import Version
 from comity.node.intents.execution import pseudonym_holders
 from comity.node.intents.execution.attempt_observations import record_attempt_failure, record_attempt_start
 from comity.node.intents.execution.delivery_observations import require_route
@@ -53,10 +54,12 @@ def begin_attempt(core: CoalitionCore, version: Version, request: SendCheckReque
     record_attempt_start(core, version, attempt)
 
     # The check is repeated before the upload's commit.
-    earlier = _find_attempt(core, attempt.asset, attempt.version)
+    earlier = find_attempt(core, attempt.asset, attempt.version)
     if earlier is not None and earlier.status != "failed":
         return earlier
     name = recipient.name if recipient else ""
+    kinds = request.types.kinds
+    attempt = replace(attempt, column_kinds={each: kinds[each] for each in attempt.columns if each in kinds})
     return _save_attempt(core, replace(attempt, run=request.run, date=request.date, recipient_name=name))
 
 
@@ -81,14 +84,14 @@ def _require_unused_sequence(
             f"The sequence number {request.sequence} is invalid, or {recipient.key} may already have a file with that"
             " number."
         )
-        hint = "Run the export again, without `--sequence` or with an unused number."
+        hint = "Run the export again, and let the node choose the number."
         raise RequestRefusedError("export_not_sendable", message, 409, hint)
 
 
 def finish_attempt(core: CoalitionCore, version: Version) -> None:
     """Save that a version was delivered. A job on 0.8.0 reports a delivery without having begun an attempt."""
     attempt = _describe_version(core, version, "")
-    attempt = _find_attempt(core, attempt.asset, attempt.version) or attempt
+    attempt = find_attempt(core, attempt.asset, attempt.version) or attempt
     _save_attempt(core, replace(attempt, status="delivered", cause=""))
 
 
@@ -102,8 +105,8 @@ def fail_attempt(
         raise RequestRefusedError(
             "form_invalid", "The report needs a run, and a version of its own export.", 422
         )
-    version_id = _identify_version(core, version) if version is not None else ""
-    attempt = _find_attempt(core, asset, version_id or request.run)
+    version_id = identify_version(core, version) if version is not None else ""
+    attempt = find_attempt(core, asset, version_id or request.run)
     if attempt is None:
         # Nothing was sent, because the file never passed its last check.
         recipient = _find_intended_recipient(core, asset, request)
@@ -139,11 +142,6 @@ def _find_intended_recipient(core: CoalitionCore, asset: str, request: AttemptFa
     return candidates[0].key if len(candidates) == 1 else ""
 
 
-def _identify_version(core: CoalitionCore, version: Version) -> str:
-    """Return the ID under which a version's attempt is saved, whichever coalition's record the job names."""
-    return min(record.id for _, record in list_records_across_coalitions(core, version)).hex()
-
-
 def _describe_version(core: CoalitionCore, version: Version, recipient: str) -> Attempt:
     body = version.body
     return Attempt(
@@ -153,17 +151,12 @@ def _describe_version(core: CoalitionCore, version: Version, recipient: str) -> 
         "unconfirmed",
         require_route(core, version).destination,
         recipient,
-        version=_identify_version(core, version),
+        version=identify_version(core, version),
         rows=body.content.rows,
         columns=[unescape_column_name(name) for name in body.content.columns],
         declared_recipient=pseudonym_holders.find_declared_recipient(core, body.asset),
         pseudonym_keys=pseudonym_holders.list_pseudonym_keys(core, version),
     )
-
-
-def _find_attempt(core: CoalitionCore, asset: str, name: str) -> Attempt | None:
-    row = core.coalitions.node_state.find(AttemptRow, asset, name)
-    return msgspec.json.decode(row.attempt, type=Attempt) if row is not None else None
 
 
 def _save_attempt(core: CoalitionCore, attempt: Attempt) -> Attempt:

@@ -1,15 +1,17 @@
-"""Refuses an export that is empty, has too few rows, or has shrunk too much since its last delivery.
+"""Refuses an export that is empty, has too few rows, has shrunk too much, or has a column whose format has changed.
 
 Some recipients treat a file as a full replacement, and deactivate everyone who is missing from it.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Final
 
 from comity.node.client.delivery_schemas import SendCheckRequest
-from comity.node.client.problems import RequestRefusedError
-from comity.node.client.recipient_schemas import RECIPIENTS_FILE
+from comity.node.client.file_layout import ColumnKind
+from comity.node.client.problems import RequestRefusedError, format_truncated_list
+from comity.node.client.recipient_schemas import RECIPIENTS_FILE, Attempt
 from comity.node.client.row_contract import DEFAULT_LOST_ROWS_MAX, DEFAULT_MAX_SHRINK, RowCheckRequest
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.export_attempts import list_attempts
@@ -20,6 +22,13 @@ from comity.node.intents.execution.delivery_observations import require_route
 from comity.node.intents.execution.delivery_order import find_previous_delivery
 
 _PUBLISH: Final = f"in comity/{RECIPIENTS_FILE}, and run `comity policy publish`"
+_KIND_NAMES: Final[dict[ColumnKind, str]] = {
+    "boolean": "a Boolean",
+    "date": "a date",
+    "timestamp": "a timestamp",
+    "decimal": "a decimal number",
+    "other": "text, an integer, or another type",
+}
 
 
 def require_version_rows(core: CoalitionCore, version: Version, check: SendCheckRequest) -> None:
@@ -33,6 +42,7 @@ def require_version_rows(core: CoalitionCore, version: Version, check: SendCheck
         check.min_rows,
         check.max_shrink,
         route.name_in_zip,
+        check.types,
     )
     require_row_contract(core, request)
 
@@ -43,10 +53,12 @@ def require_row_contract(core: CoalitionCore, request: RowCheckRequest) -> None:
     feed = find_feed(core, recipient.entry, request.asset) if recipient is not None else None
     key = recipient.entry.key if recipient is not None else ""
     rows = request.rows
+    _require_same_types(core, request, key)
 
     # The minimum applies even to the first delivery.
     if feed is not None and rows < feed.min_rows:
-        raise _build_minimum_error(rows, feed.min_rows, f"set `min_rows = {rows}` {_PUBLISH}")
+        remedy = f"set `min_rows = {rows}`" if rows > 0 else "remove `min_rows` for this one delivery"
+        raise _build_minimum_error(rows, feed.min_rows, f"{remedy} {_PUBLISH}")
     if rows < request.min_rows:
         raise _build_minimum_error(rows, request.min_rows, f"pass `--min-rows {rows}`")
 
@@ -77,24 +89,54 @@ def _require_not_emptying(core: CoalitionCore, request: RowCheckRequest, recipie
     replaces_rows = previous is not None and previous[1].body.content.rows > 0
     if replaces_rows or (recipient and _count_last_rows(core, request, recipient)):
         message = "The export has no rows, so an empty file would replace the last delivery, which had rows."
-        hint = "If the recipient should get an empty file, add `--allow-empty`."
+        hint = "Check that the source is complete. If the recipient should get an empty file, add `--allow-empty`."
+        raise RequestRefusedError("export_not_sendable", message, 409, hint)
+
+
+def _require_same_types(core: CoalitionCore, request: RowCheckRequest, recipient: str) -> None:
+    """Refuse a column to which one of the layout's formats has started or stopped applying."""
+    types = request.types
+    if not types.guarded:
+        return
+
+    # A column that contains only nulls may have no type, so look for the last delivery in which it had one.
+    earlier: dict[str, ColumnKind] = {}
+    for attempt in _iter_deliveries(core, request, recipient):
+        earlier = attempt.column_kinds | earlier
+    changes: list[str] = []
+    for name, kind in types.kinds.items():
+        before = earlier.get(name, kind)
+        if before != kind and (before in types.guarded or kind in types.guarded):
+            changes.append(f"{name!r} (was {_KIND_NAMES[before]}; is now {_KIND_NAMES[kind]})")
+    if changes:
+        message = (
+            "The layout would write these columns in another format than in the last delivery, because their types"
+            f" have changed: {format_truncated_list(changes)}."
+        )
+        hint = (
+            "Restore the types in the source or in a view. If the recipient expects the new format, run this export"
+            " once with `--accept-types`."
+        )
         raise RequestRefusedError("export_not_sendable", message, 409, hint)
 
 
 def _count_last_rows(core: CoalitionCore, request: RowCheckRequest, recipient: str) -> int:
-    """Return the rows in the export's last delivery to the recipient or the directory, where names may have dates."""
+    return next((attempt.rows for attempt in _iter_deliveries(core, request, recipient)), 0)
+
+
+def _iter_deliveries(core: CoalitionCore, request: RowCheckRequest, recipient: str) -> Iterator[Attempt]:
+    """Yield the export's deliveries to the recipient or the directory, where names may have dates, newest first."""
     directory = get_directory(request.destination)
     for attempt in reversed(list_attempts(core, request.asset)):
         is_same_recipient = bool(recipient) and attempt.recipient == recipient
         is_same_directory = get_directory(attempt.destination) == directory
         if attempt.status == "delivered" and (is_same_recipient or is_same_directory):
-            return attempt.rows
-    return 0
+            yield attempt
 
 
 def _build_minimum_error(rows: int, minimum: int, remedy: str) -> RequestRefusedError:
     message = f"The export has {rows:,} of the {minimum:,} rows that it must have at least."
-    hint = f"Check that the source is complete. If it is, {remedy}."
+    hint = f"Check that the source is complete, and run the export again. If it is complete, {remedy}."
     return RequestRefusedError("export_not_sendable", message, 409, hint)
 
 

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from audit_scenario import read_decision_rows, resign_report, resign_rows
+from comity.node.audit.wording import NEWEST_FORMAT, load_wording
 from comity.node.client.audit_client import AuditClient
 from comity.node.derived_state.locations import get_directory
 from comity.node.maintenance.pruning_plan import open_store, plan_pruning
@@ -118,6 +119,13 @@ def test_destination_stays_text_in_the_page_and_the_csv_file(exports):
     with (exports.folder / "decisions.csv").open(encoding="utf-8-sig") as file:
         cells = {row["destination"] for row in csv.DictReader(file)}
     assert cells == {"", "'" + DESTINATION.replace(",@", ",'@")}
+
+
+def test_upload_is_not_said_to_be_observed_by_the_node(exports):
+    text = get_upload(read_decision_rows(exports.folder))["text"]
+    wording = load_wording(NEWEST_FORMAT)
+    assert wording("basis.observed_by_job") in text
+    assert wording("basis.observed") not in text
 
 
 def test_partner_report_says_nothing_about_deliveries(exports):

@@ -154,12 +154,12 @@ def test_research_tables_arrive_in_a_dated_directory_with_a_manifest(shop):
     """All of Us takes one CSV file for each table, under the submission's date."""
     names = {table: f"{{date}}-v1/{table}.csv" for table in ("person", "measurement")}
     start(shop, names, 'manifest = "{date}-v1/files.sha256"')
-    manifest = OUT / "2027-03-01-v1/files.sha256"
+    manifest = OUT / "2024-03-01-v1/files.sha256"
     manifest.parent.mkdir()
 
-    previews = send(shop, "--date", "2027-03-01", "--dry-run")
+    previews = send(shop, "--date", "2024-03-01", "--dry-run")
     assert not list_files()
-    results = send(shop, "--date", "2027-03-01")
+    results = send(shop, "--date", "2024-03-01")
 
     assert {each["manifest"] for each in previews + results} == {str(manifest.resolve())}
     assert passes_sha256sum(manifest)
@@ -183,11 +183,11 @@ def test_registry_gets_one_zip_of_quoted_tables_with_their_row_counts(shop):
     start(shop, names, f'zip = "site_omop_{{date:%Y%m%d}}.zip"\n{MANIFEST}', layout)
 
     # The second ZIP file replaces the first, whose members must not count as newer than each other.
-    send(shop, "--date", "2027-03-01")
-    results = send(shop, "--date", "2027-03-01")
+    send(shop, "--date", "2024-03-01")
+    results = send(shop, "--date", "2024-03-01")
 
-    assert list_files() == ["all.sha256", "site_omop_20270301.zip"]
-    with zipfile.ZipFile(OUT / "site_omop_20270301.zip") as archive:
+    assert list_files() == ["all.sha256", "site_omop_20240301.zip"]
+    with zipfile.ZipFile(OUT / "site_omop_20240301.zip") as archive:
         assert archive.namelist() == list(names.values())
         assert archive.read("DATAFILES/VISIT.csv") == b'"SITE"|"ID"\n"north"|"7"\n"visit"|"8"\n'
     assert passes_sha256sum(OUT / "all.sha256")
@@ -205,10 +205,10 @@ def test_payment_batch_is_a_pipe_separated_file_in_a_zip(shop):
         shop, {"batch": "batch.txt"}, 'zip = "batch_{date:%y%m%d}_{time}.zip"', 'layout = { separator = "|" }'
     )
 
-    send(shop, "--date", "2027-03-01")
+    send(shop, "--date", "2024-03-01")
 
     (name,) = list_files()
-    assert re.fullmatch(r"batch_270301_\d{6}\.zip", name)
+    assert re.fullmatch(r"batch_240301_\d{6}\.zip", name)
     with zipfile.ZipFile(OUT / name) as archive:
         rows = csv.reader(io.StringIO(archive.read("batch.txt").decode()), delimiter="|")
     assert list(rows) == [["id", "region"], ["7", "north"], ["8", "batch"]]
@@ -298,6 +298,8 @@ def test_restored_node_needs_the_next_number(shop):
 
 def test_overlapping_jobs_never_share_a_number(shop, monkeypatch):
     start(shop, NUMBERED)
+    # The first job loses its turn, as if it had been suspended.
+    monkeypatch.setattr(leases, "REVOCABLE_AFTER_S", 0)
     run_at_progress(monkeypatch, "checking the source", 1, lambda: send(shop))
 
     assert list_codes(send(shop, status=1)) == ["export_not_sendable", "delivery_incomplete"]

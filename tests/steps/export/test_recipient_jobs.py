@@ -50,12 +50,12 @@ def test_all_continues_after_a_failure_and_missing_sends_only_the_rest(shop, mon
     find_record = ListImport.find_record
     monkeypatch.setattr(ListImport, "find_record", lambda *values: reads.append(1) or find_record(*values))
 
-    results = send(shop, "--all", "--date", "2027-03-01", status=1)
+    results = send(shop, "--all", "--date", "2024-03-01", status=1)
     assert get_statuses(results) == {"a": "failed", "b": "delivered", "c": "skipped"}
-    assert (read_sent_rows("b/2027-03-01.csv")["id"], len(reads)) == (["007", "9"], 1)
+    assert (read_sent_rows("b/2024-03-01.csv")["id"], len(reads)) == (["007", "9"], 1)
 
     Path("a").mkdir()
-    results = send(shop, "--all", "--missing", "--date", "2027-03-01")
+    results = send(shop, "--all", "--missing", "--date", "2024-03-01")
     assert get_statuses(results) == {"a": "delivered", "b": "skipped", "c": "skipped"}
     assert send(shop, "--recipient", "c", status=1)["c"]["error"]["code"] == "recipient_inactive"
     assert list_attempts(shop) == [("a", "failed"), ("b", "delivered"), ("a", "delivered"), ("c", "failed")]
@@ -65,27 +65,27 @@ def test_all_continues_after_a_failure_and_missing_sends_only_the_rest(shop, mon
 def test_earlier_date_needs_a_confirmation_and_options_cannot_override_the_entry(shop):
     shop.start()
     publish(shop, build_recipient("a"))
-    send(shop, "--recipient", "a", "--date", "2027-03-02")
+    send(shop, "--recipient", "a", "--date", "2024-03-02")
 
-    for options in (["--date", "2027-03-01"], ["--allow-empty"], ["--to", "x.csv"], ["exports/vendor"]):
+    for options in (["--date", "2024-03-01"], ["--allow-empty"], ["--to", "x.csv"], ["exports/vendor"]):
         shop.node.comity("export", "--recipient", "a", *options, status=2)
     assert list_attempts(shop) == [("a", "delivered")]
-    send(shop, "--recipient", "a", "--date", "2027-03-01", "--yes")
-    assert sorted(path.name for path in Path("a").iterdir()) == ["2027-03-01.csv", "2027-03-02.csv"]
+    send(shop, "--recipient", "a", "--date", "2024-03-01", "--yes")
+    assert sorted(path.name for path in Path("a").iterdir()) == ["2024-03-01.csv", "2024-03-02.csv"]
 
 
 def test_empty_file_with_a_new_date_is_refused_and_the_advised_setting_sends_it(shop):
     shop.start()
     publish(shop, build_recipient("a"))
-    send(shop, "--all", "--date", "2027-03-01")
+    send(shop, "--all", "--date", "2024-03-01")
     Path("customers.csv").write_text("id,email,region\n")
 
     for options in (["--dry-run"], []):
-        error = send(shop, "--all", "--date", "2027-03-02", *options, status=1)["a"]["error"]
+        error = send(shop, "--all", "--date", "2024-03-02", *options, status=1)["a"]["error"]
         assert error["code"] == "export_not_sendable"
         assert "`allow_empty = true`" in error["message"]
     publish(shop, build_recipient("a", replace(FEED, allow_empty=True)))
-    send(shop, "--all", "--date", "2027-03-02")
+    send(shop, "--all", "--date", "2024-03-02")
 
 
 def test_dry_run_matches_the_real_run_and_leaves_no_trace(shop):
