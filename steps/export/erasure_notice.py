@@ -28,7 +28,6 @@ from comity.node.client.file_names import NameValues, format_file_name
 from comity.node.client.permit_values import PermitValues
 from comity.node.client.recipient_client import fetch_erasure_keys, report_erasure_list
 from comity.node.client.recipient_schemas import RECIPIENTS_FILE, Erasures, Feed, RecipientEntry
-from comity.node.messages.escaping import quote_for_shell
 from comity.protocol.decision_inputs.value_obligations import PSEUDONYM, ROW_FILTERS
 from comity.steps.enforcement.column_names import resolve_column_obligations
 from comity.steps.enforcement.masking import replace_values
@@ -126,7 +125,7 @@ class ErasureList:
             text = (
                 f"The erasure notice would list more than a tenth of the people whom {entry.key} gets, so it wasn't"
                 " sent. Check the list of erasures. If it is right, run `comity export --recipient"
-                f" {quote_for_shell(entry.key)} --confirm-erasures {plan.waiting}`."
+                f" {entry.key} --confirm-erasures {plan.waiting}`."
             )
             raise StepDeferred(text, [CodedReason("erasures_unconfirmed", message=text)])
         if plan.is_unmatched:

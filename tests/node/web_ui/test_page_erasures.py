@@ -60,6 +60,8 @@ async def test_overview_shows_each_recipient_until_it_is_told(shop, browser_sess
         assert "privacy@fit.example" in by_hand
         shop.node.comity("export", "--recipient", "fitco", "--told-by-hand")
         assert read_attention(page, shop) == []
+        page.evaluate("location.hash = '#/recipient/rxco'")
+        page.locator("#attempts td", has_text="erase_").wait_for()
 
     await browser_session.run_in_first_tab(visit_both)
     shop.node.comity("export", "--recipient", "rxco", "--yes", "--confirm-erasures", 2)
