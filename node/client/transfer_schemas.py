@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Literal, TypeAlias, TypedDict
 
 from comity.node.client.person_index_schemas import IndexProblem
-from comity.node.client.subject_index_schemas import SubjectReport
+from comity.node.client.subject_index_schemas import SubjectDecision, UncheckedIndex
 
 Channel: TypeAlias = Literal[
     "delivery", "export", "upload", "share", "exchange", "partner_step", "forward", "agent", "pooled_query"
@@ -159,8 +159,14 @@ class RecipientReport(TypedDict):
     """The coalitions whose records the node can't read."""
 
 
-class PersonReport(SubjectReport, RecipientReport):
+class PersonReport(RecipientReport):
     """The decisions about one person, and the recipients of that person's rows. It doesn't include the person's ID."""
 
+    searched: int
+    """The number of versions whose index of decisions was checked and searched."""
+    decisions: list[SubjectDecision]
+    """The versions that contain a decision about the person, oldest first in each coalition."""
+    unchecked: list[UncheckedIndex]
+    """The versions that could not be searched and may also contain a decision."""
     letter: str | None
     """With `--letter`, the text of the letter."""
