@@ -150,13 +150,7 @@ def export(
     if credential and home is not None:
         credential = at.load_signing_context().resolve_record_id(credential, "credential")
     separator = separator.replace("\\t", "\t")
-    list_csv = {
-        "separator": list_separator or [],
-        "encoding": list_encoding or [],
-        "header": list_header or [],
-        "decimal": list_decimal or [],
-        "units": list_units or [],
-    }
+    list_csv = _group_list_settings(list_separator, list_encoding, list_header, list_decimal, list_units)
     is_feed_job = bool(recipients or all_recipients)
     attempt = ExportAttempt("" if is_feed_job else asset, home, is_dry_run=dry_run)
     with attempt.report_failures():
@@ -196,10 +190,15 @@ def export(
         return
     from comity.node.cli.running.export_feeds import FeedJob, FeedSelection
 
-    if all_recipients:
-        _require_options_for_all(options, recipients or [])
+    _require_valid_selection(options, recipients or [], is_for_all=all_recipients)
     _require_only_job_options(options, bundle)
     FeedJob(at, options, FeedSelection(recipients or [], day, missing, dry_run, yes, sequence)).run()
+
+
+def _group_list_settings(*values: list[str] | None) -> dict[str, list[str]]:
+    """Return the values of each `--list-SETTING` option, by the setting's name."""
+    names = ("separator", "encoding", "header", "decimal", "units")
+    return {name: given or [] for name, given in zip(names, values, strict=True)}
 
 
 def _record_told_by_hand(at: CommonOptions, recipient: str, *, is_dry_run: bool) -> None:
@@ -244,8 +243,10 @@ def _run_export(
         _report_delivery(job, bundle, as_json=as_json)
 
 
-def _require_options_for_all(options: ExportOptions, recipients: list[str]) -> None:
+def _require_valid_selection(options: ExportOptions, recipients: list[str], *, is_for_all: bool) -> None:
     """Refuse the options that `--all` can't be combined with."""
+    if not is_for_all:
+        return
     if recipients:
         raise ConfigError("Pass either --recipient or --all.")
     if options.max_shrink is not None or options.accepts_types:
