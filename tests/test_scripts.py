@@ -63,6 +63,7 @@ def test_bench_usage_error_lists_available_benchmarks(arguments: list[str]) -> N
         "lineage",
         "log",
         "overview",
+        "people",
         "pool",
         "sealed",
         "share",

@@ -37,10 +37,10 @@ CACHED_VERDICTS_MAX: Final = 100_000
 
 
 class _Comparison(NamedTuple):
-    """A version of a list, and how it filters a table. `index` is empty if the person index can't clear the table."""
+    """A version of a list, and how it filters a table. `digest` is empty if the person index can't clear the table."""
 
     list_id: str
-    index: bytes
+    digest: bytes
     code: str
     columns: tuple[str, ...]
 
@@ -196,7 +196,7 @@ def _select_clear(
     clear: set[tuple[bytes, _Comparison]] = set()
     uncached = defaultdict[_Comparison, list[bytes]](list)
     for record, comparison in pairs:
-        if not comparison.index or find_index_problem(indexed[record], comparison.list_id):
+        if not comparison.digest or find_index_problem(indexed[record], comparison.list_id):
             continue
         is_clear = _IS_CLEAR.get((record, comparison))
         if is_clear is None:

@@ -327,7 +327,7 @@ class _TransferCollector:
 
     def _add_without_index(self, _core: CoalitionCore, event: EgressEvent) -> None:
         path = event.egress.path
-        _, is_personal = self._describe(event.egress.disclosure, frozenset())
+        _, is_personal = self._describe(event.egress.disclosure, frozenset[MaskedColumn]())
         # The response to a pooled query has only aggregates.
         is_personal = is_personal and path.how != "answer"
         channel = _CHANNELS_WITHOUT_INDEX.get(path.how, "partner_step")

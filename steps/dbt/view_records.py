@@ -20,7 +20,8 @@ def has_rebuilt_source(recorded: InputRelation) -> bool:
     is_comparable = bool(recorded.digest and recorded.view_definition)
     if not is_comparable or recorded.is_protected or recorded.has_unrecorded_source:
         return False
-    return BLOCKING_GAPS.intersection(recorded.gaps) == {"view_source"}
+    blocking = set[str](BLOCKING_GAPS.intersection(recorded.gaps))
+    return blocking == {"view_source"}
 
 
 def fetch_records_behind(

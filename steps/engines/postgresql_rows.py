@@ -272,7 +272,8 @@ def _iter_chunks(open_cursor: _OpenCursor, sql: str) -> Iterator[_Rows]:
 
 
 def _count_characters(rows: _Rows) -> int:
-    return sum(map(len, filter(None, chain.from_iterable(rows))))
+    cells: Iterator[str | None] = chain.from_iterable(rows)
+    return sum(map(len, filter(None, cells)))
 
 
 def _halve_until_small(rows: _Rows, size: int) -> Iterator[_Rows]:

@@ -132,6 +132,10 @@ BRIDGE = [
     ("POST", "/v1/deliveries"),
     ("POST", "/v1/export-predictions"),
     ("POST", "/v1/row-checks"),
+    ("POST", "/v1/erasure-keys"),
+    ("POST", "/v1/erasure-lists"),
+    ("POST", "/v1/notice-checks"),
+    ("POST", "/v1/notice-deliveries"),
     ("GET", "/v1/feeds"),
     ("GET", "/v1/attempts?asset=patients"),
     ("POST", "/v1/attempt-failures"),
@@ -200,6 +204,8 @@ READER = [
         "/v1/indexed-versions",
         "/v1/list-losses",
         "/v1/recipients",
+        "/v1/erasure-notices",
+        "/v1/transfers",
     )
 ]
 READER += [
@@ -223,6 +229,7 @@ OPERATOR = [
         "list-confirmations",
         "list-exemptions",
         "recipients",
+        "erasures-told",
         "looks",
         "verifications",
         "verifications/withdrawals",

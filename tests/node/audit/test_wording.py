@@ -128,7 +128,10 @@ def test_every_phrase_exists_in_each_format_with_placeholders_supplied() -> None
                 continue
             if key.startswith(("read.", "grant.", "ignored.")) and format_version < READS_FORMAT:
                 continue
-            if key.startswith(("upload", "entry.")) and format_version < RECIPIENTS_FORMAT:
+            if (
+                key.startswith(("upload", "entry.", "basis.observed_by_job"))
+                and format_version < RECIPIENTS_FORMAT
+            ):
                 continue
             names = [name for name in phrases if name.startswith(key)] if is_prefix else [key]
             for name in (*names, *({f"{key}_one"} & phrases.keys())):

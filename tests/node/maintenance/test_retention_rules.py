@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 import shutil
 import tarfile
+from array import array
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import dataclass
@@ -24,6 +25,7 @@ from agents import create_agent, create_query_member
 from comity.node.clock import SystemClock
 from comity.node.maintenance.pruning_plan import execute_pruning_plan, open_store, plan_pruning
 from comity.node.node_dir.node_directory import NodeDirectory, SubPath
+from comity.node.node_dir.person_index import IndexedColumn, VersionToIndex, save_version
 from comity.node.offline_signing import open_stopped_node
 from comity.node.retention_rules import FILES, TABLES, find_file_retention_rule
 from comity.node.store.queries import Store
@@ -157,6 +159,8 @@ def used_node() -> Iterator[UsedNode]:
         assert (PERSON,) in create_agent(north, "--read", "**", "--coalition", "home").query_rows(
             "SELECT name FROM cohort"
         )
+        sent = VersionToIndex([b"record"], f"{NORTH}/released", "", SystemClock().now())
+        save_version(NodeDirectory(north.home), sent, [(IndexedColumn("id", "id", "", ""), array("Q", [1]))])
         before = Contents.of(north.home)
         holders = find_files_with_person(north.home)
 

@@ -97,7 +97,8 @@ def test_restored_filter_list_blocks_steps_until_rematerialized(
     )
     assert north.bridge.submit_launch(launch).steps[0].outcome == "defer"
     copy = north.bridge.check_release(ReleaseRequest(materialization.actuation, INSTITUTE, copying=True))
-    assert (copy.allowed, copy.causes[0].code) == (False, "input_without_lineage")
+    assert not copy.allowed
+    assert "input_without_lineage" in {cause.code for cause in copy.causes}
     north.materialize("beds")
 
     north.materialize("withdrawals")

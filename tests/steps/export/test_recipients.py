@@ -192,6 +192,7 @@ def test_key_or_directory_that_got_files_never_passes_to_another_party(shop):
     # Two steps don't help, unless a file arrives in between.
     publish(shop, renamed + FIT, "--accept-loss")
     publish(shop, renamed.replace("out/rxco", "out/other") + FIT, "--accept-loss", status=2)
+    Path("comity/recipients.toml").write_text(renamed + FIT)
     assert not send(shop, "rx", "out/rxco/b.csv")
     publish(shop, renamed.replace("out/rxco", "out/other") + FIT, "--accept-loss")
 

@@ -46,6 +46,7 @@ READERS = {
     "steps/tables/csv_reader.py": "the reader",
     "steps/share_checks/uploaded_tables.py": "the node checks raw dictionary pages, and passes no value on",
     "steps/share_checks/file_metadata.py": "decodes only the footer's copy of the Arrow schema",
+    "steps/tables/stable_types.py": "decodes only an Arrow schema from a table's metadata",
     "steps/agent_queries/sandbox.py": "DuckDB reads the extracts that Comity has written",
     "steps/agent_queries/table_schema.py": "DuckDB reads the extracts that Comity has written",
     "steps/engines/postgresql_rows.py": "parses the rows that a database server has formatted, not a file",
