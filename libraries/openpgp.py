@@ -17,7 +17,6 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.toml_values import format_utc_timestamp
 
 KEY_FILE_BYTES_MAX: Final = 262_144
 """The maximum size of a public key's file. A key with a few subkeys and signatures has a tenth of that."""
@@ -53,6 +52,9 @@ class KeyDetails:
         """Return the reason for refusing the key if it has expired, or else an empty string."""
         if not self.expires_at or now < self.expires_at:
             return ""
+        # Every step loads this module, and none needs the record types that this import brings.
+        from comity.protocol.serialization.toml_values import format_utc_timestamp
+
         return f"The OpenPGP key {self.fingerprint} expired at {format_utc_timestamp(self.expires_at)}."
 
 

@@ -92,7 +92,6 @@ from comity.node.client.connections import resolve_outage_wait
 from comity.node.client.local_node import LocalNode
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import AssetName
-from comity.steps.dbt.interrupts import stop_dbt_process
 from comity.steps.evidence.measurement import CodeMeasurement, measure_context
 from comity.steps.evidence.sources import attach_sources
 from comity.steps.lifecycle.errors import StepRefused
@@ -202,6 +201,8 @@ class _CachedDecision:
     def stop_dbt(self) -> None:
         """Stop the step's dbt commands, which would otherwise keep building models that nothing records."""
         for process in self.dbt_processes:
+            from comity.steps.dbt.interrupts import stop_dbt_process
+
             stop_dbt_process(process)
 
 

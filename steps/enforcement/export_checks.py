@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 from comity.node.client import PermittedOutput
 from comity.node.client.column_schemas import FINDINGS_MAX, ContactKind
 from comity.node.client.export_schemas import ALL_WITHHELD_FIX, REVIEW_COMMAND
-from comity.node.client.flag_names import is_contact_flag_name
 from comity.protocol.decision_inputs.column_classes import drop_withheld_columns, filter_listed_columns
 from comity.protocol.decision_inputs.value_obligations import COARSER, ROW_FILTERS, expand_class_to_columns
 from comity.protocol.serialization.name_escaping import AssetName, unescape_asset_names
@@ -145,6 +144,8 @@ def validate_export_columns(names: Sequence[str], permitted: PermittedOutput) ->
         )
         reasons |= dict.fromkeys(filter_listed_columns(names, [listed_name]), reason)
     if reasons:
+        from comity.node.client.flag_names import is_contact_flag_name
+
         hint = f" If the column is a boolean flag, use `plain`, which `{REVIEW_COMMAND}` also suggests."
         raise build_personal_data_error(
             reasons, permitted, hint if any(map(is_contact_flag_name, reasons)) else ""
@@ -256,6 +257,9 @@ def require_no_pii(findings: ContactFindings, permitted: PermittedOutput) -> Non
     hint = ' To exempt individual values, use `harmless = ["VALUE"]`.'
     if any("protected JSON keys" in kinds for kinds in findings.values()):
         hint = " To export the other JSON fields, extract them into their own columns."
+
+    from comity.node.client.flag_names import is_contact_flag_name
+
     if flags := list(filter(is_contact_flag_name, reasons)):
         hint += (
             " A column whose name looks like a flag is scanned even if it is listed under `plain`, so"
@@ -303,9 +307,10 @@ class ExportPiiScanner:
         }
 
     def add_batch(self, table: Table) -> None:
+        # Batches from the same store may have different columns.
+        present = set(table.column_names)
         for name in self.names:
-            # Batches from the same store may have different columns.
-            if name in table.column_names:
+            if name in present:
                 self._searches[name].add(table.column(name))
 
     @property

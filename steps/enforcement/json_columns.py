@@ -14,7 +14,6 @@ from typing import Any, cast
 from comity.node.client import PermittedOutput
 from comity.steps.enforcement.export_checks import filter_protected_keys
 from comity.steps.tables.arrow import Table, pa, pc
-from comity.steps.tables.column_values import iter_leaf_arrays
 from comity.steps.tables.duckdb_types import read_type_markers
 from comity.steps.tables.pandas_types import STRING_TYPES
 
@@ -37,6 +36,9 @@ def is_permitted_json(
         permitted.columns and permitted.classified_keys is None
     ):
         return False
+
+    from comity.steps.tables.column_values import iter_leaf_arrays
+
     for batch in batches:
         keys: set[str] = set()
         try:

@@ -172,8 +172,9 @@ def require_csv_types(schema: Any, permitted: PermittedOutput) -> None:
     """Refuse the columns that a CSV file would contain only in Python's notation."""
     allowed = permitted.filter_allowed_columns(schema.names)
     replaced = find_replaced_columns(allowed, permitted)
+    empty = schema.empty_table()
     for name in allowed:
-        kind = decode_dictionary(schema.empty_table().column(name)).type
+        kind = decode_dictionary(empty.column(name)).type
         is_binary = kind in (
             pa.binary(),
             pa.large_binary(),
@@ -190,7 +191,8 @@ def require_csv_types(schema: Any, permitted: PermittedOutput) -> None:
 
 def require_allowlisted_columns(names: list[str], permitted: PermittedOutput) -> None:
     """Refuse a source that lacks an allowlisted column, because the recipient would silently lose that column."""
-    if missing := [name for name in permitted.columns if not filter_listed_columns(names, [name])]:
+    present = set(filter_listed_columns(permitted.columns, names))
+    if missing := [name for name in permitted.columns if name not in present]:
         # The option can't help if a row filter needs one of the columns.
         for obligation in parse_column_obligations(permitted.obligations, names):
             if obligation.code in ROW_FILTERS and not find_matching_columns(names, obligation.column):

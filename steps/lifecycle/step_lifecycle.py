@@ -51,7 +51,6 @@ from comity.steps.lifecycle.input_evidence import InputFacts
 from comity.steps.lifecycle.keys import Keyring
 from comity.steps.lifecycle.permit_requests import PERMITTED_OUTCOMES, report_refusal, request_new_permit
 from comity.steps.lifecycle.reading import decrypt_version, read_verified_version
-from comity.steps.lifecycle.second_intent import build_second_intent_request, request_second_permit
 from comity.steps.lifecycle.starts import (
     StartedOutput,
     get_output_slot,
@@ -603,6 +602,8 @@ class StepLifecycle:
             `StepError`: if no new permit is granted. Also if the new permit allows an additional column, drops an
                 obligation, or has different outputs, a different directory, or a different execution mode.
         """
+        from comity.steps.lifecycle.second_intent import build_second_intent_request, request_second_permit
+
         unrecorded = self.list_unrecorded_outputs()
         request = build_second_intent_request(
             self.request, self.response, unrecorded, self.recorded_outputs, copies

@@ -35,7 +35,6 @@ from comity.node.client.local_node import (
 from comity.node.client.node_client import TIMEOUT_S
 from comity.node.client.step_schemas import ProjectPolicyFiles
 from comity.protocol.errors import ConfigError
-from comity.protocol.serialization.text_decoding import decode_text
 from comity.steps.storage.disk.local_paths import parse_local_path
 
 NodeLocation: TypeAlias = Path | WorkerAccess | LocalNode
@@ -117,6 +116,8 @@ def find_policy_project(code_dir: Path) -> Path:
 
 
 def _read_policy_files(project: Path, policy: Path) -> ProjectPolicyFiles:
+    from comity.protocol.serialization.text_decoding import decode_text
+
     files = dict[str, str]()
     times = [0]
 

@@ -14,6 +14,8 @@ from dataclasses import dataclass, replace
 from itertools import chain
 from typing import Any, Final
 
+import numpy as np
+
 from comity.steps.tables.arrow import (
     Table,
     convert_to_arrow,
@@ -42,8 +44,13 @@ EVEN_BATCH_ROWS: Final = 16_384
 """The number of rows that are measured at a time. It doesn't depend on how a table's input is batched, so equal tables
 are split identically.
 """
+BATCH_BYTES: Final = 8 * 1_048_576
+"""The size at which a batch of wide rows ends early, because formatting or searching it takes several copies."""
+WIDE_GROUP_BYTES: Final = 32 * 1_048_576
+"""The size at which a row group with wide rows ends, because Parquet's writer makes several copies of large values."""
 _BITS_PER_BYTE: Final = 8
 _REFERENCE_BYTES: Final = 8
+_TEXT_TYPES: Final = (pa.string(), pa.large_string(), pa.binary(), pa.large_binary())
 
 
 @dataclass(frozen=True, slots=True)
@@ -226,36 +233,68 @@ def _measure_column_bytes(column: Any) -> int:
 def iter_row_groups(tables: Iterable[Table], rows_max: int, bytes_max: int) -> Iterator[Table]:
     """Regroup batches into tables that end once they reach `rows_max` rows or `bytes_max` bytes.
 
-    Equal tables produce equal groups, regardless of how their input is batched.
+    Wide rows end a group at `WIDE_GROUP_BYTES`. Equal tables produce equal groups, regardless of how their input is
+    batched.
     """
     group: list[Table] = []
     rows = size = 0
     for batch in iter_even_batches(tables):
         group.append(batch)
         rows += batch.num_rows
-        size += measure_table_bytes(batch)
-        if rows >= rows_max or size >= bytes_max:
+        batch_bytes = measure_table_bytes(batch)
+        size += batch_bytes
+        is_wide = batch_bytes >= BATCH_BYTES
+        if rows >= rows_max or size >= bytes_max or (is_wide and size >= WIDE_GROUP_BYTES):
             yield pa.concat_tables(resume_batches(group, ()))
             rows = size = 0
     if group:
         yield pa.concat_tables(resume_batches(group, ()))
 
 
-def iter_even_batches(tables: Iterable[Table], size: int = 0) -> Iterator[Table]:
-    """Re-split batches so that each but the last has `size` rows, which defaults to `EVEN_BATCH_ROWS`."""
+def iter_even_batches(tables: Iterable[Table], size: int = 0, *, is_exact: bool = False) -> Iterator[Table]:
+    """Re-split batches so that one ends after every `size` rows, which defaults to `EVEN_BATCH_ROWS`.
+
+    Unless `is_exact` is true, a batch also ends with the row at which its text reaches `BATCH_BYTES`. Equal tables are
+    split identically, regardless of how their input is batched.
+    """
     size = size or EVEN_BATCH_ROWS
     pending: list[Table] = []
+    pending_bytes = 0
     rows = 0
     for table in tables:
-        at = 0
-        while table.num_rows - at >= size - rows:
-            needed = size - rows
-            yield pa.concat_tables([*pending, table.slice(at, needed)])
-            at = at + needed
-            pending = []
-            rows = 0
-        if at < table.num_rows:
-            pending.append(table.slice(at))
-            rows += table.num_rows - at
+        # The size of the table's text above each row, and above its end.
+        offsets = np.zeros(table.num_rows + 1, np.int64)
+        if not is_exact:
+            offsets[1:] = np.cumsum(_sum_text_bytes(table.columns, table.num_rows))
+        start = 0
+        while start < table.num_rows:
+            full_at = int(offsets.searchsorted(offsets[start] + BATCH_BYTES - pending_bytes))
+            end = min(start + size - rows, full_at, table.num_rows)
+            pending.append(table.slice(start, end - start))
+            pending_bytes += int(offsets[end] - offsets[start])
+            rows = (rows + end - start) % size
+            start = end
+            if not rows or pending_bytes >= BATCH_BYTES:
+                yield pa.concat_tables(resume_batches(pending, ()))
+                pending_bytes = 0
     if pending:
         yield pa.concat_tables(pending)
+
+
+def _sum_text_bytes(columns: Iterable[Any], rows: int) -> Any:
+    """Return a NumPy array with the size of the strings and binary values in each row, at any depth."""
+    sizes = np.zeros(rows, np.int64)
+    for column in columns:
+        kind = column.type
+        if isinstance(kind, pa.BaseExtensionType):
+            sizes += _sum_text_bytes([column.cast(kind.storage_type)], rows)
+        elif kind in _TEXT_TYPES:
+            sizes += np.asarray(pc.binary_length(column).fill_null(0))
+        elif pa.types.is_struct(kind):
+            sizes += _sum_text_bytes(column.flatten(), rows)
+        elif pa.types.is_list(kind) or pa.types.is_large_list(kind):
+            items = pc.list_flatten(column)
+            totals = np.concatenate([[0], np.cumsum(_sum_text_bytes([items], len(items)))])
+            ends = np.cumsum(np.asarray(pc.list_value_length(column).fill_null(0)))
+            sizes += np.diff(totals[ends], prepend=0)
+    return sizes

@@ -52,7 +52,10 @@ class _ColumnSample:
         while self._cells > self._step * SHAPE_ROWS:
             self._step *= 2
             self._drop_every_other_value()
-        self.parts.append(non_null.take(np.arange(-first % self._step, len(non_null), self._step)))
+        # Taking every value would only copy the column, whose values may be large.
+        if self._step > 1:
+            non_null = non_null.take(np.arange(-first % self._step, len(non_null), self._step))
+        self.parts.append(non_null)
 
     def _drop_every_other_value(self) -> None:
         before = 0
@@ -133,6 +136,7 @@ def compute_shape(name: str, sample: Any, known_type: ShapeType | None = None) -
     if kind == "time":
         return ColumnShape(name, kind, len(cells), distinct, years=_compute_year_span(cells))
     labels: list[object] = unique.to_pylist() if kind == "text" and distinct <= LABELS_MAX else []
+    del unique
     resembles = guess_pii_kind([label[:_LABEL_CHARS_MAX] for label in labels if isinstance(label, str)])
     return ColumnShape(
         name, kind, len(cells), distinct, contact=detect_contact_kind([cells]) or "", resembles=resembles
@@ -160,7 +164,9 @@ def _drop_empty_strings(texts: Any) -> Any:
     """Remove empty strings, which stand for missing values and would make a sparse column of names look repetitive."""
     if isinstance(texts.type, pa.BaseExtensionType):
         return texts
-    return texts.filter(pc.not_equal(pc.binary_length(texts), 0))
+    has_text = pc.not_equal(pc.binary_length(texts), 0)
+    # Filtering copies the strings, which may be large.
+    return texts if pc.all(has_text).as_py() else texts.filter(has_text)
 
 
 def _compute_numeric_shape(name: str, cells: Any, kind: ShapeType) -> ColumnShape:

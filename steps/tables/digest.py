@@ -264,7 +264,7 @@ class LargeTableHasher:
         Each group is first passed through `cast_to_canonical_types`, which converts columns to the types that digests
         use. This method raises the same errors as that function.
         """
-        for group in iter_even_batches(tables):
+        for group in iter_even_batches(tables, is_exact=True):
             canonical = cast_to_canonical_types(group)
             self.rows += canonical.num_rows
             # On CPUs without SHA-256 instructions, BLAKE2b is nearly twice as fast.

@@ -13,12 +13,16 @@ import json
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import groupby
+from operator import itemgetter
 from typing import Any, Final
 
 from comity.steps.tables.pandas_types import get_schema_metadata, pa, pc
 
 _SCAN_ROWS: Final = 65_536
 """The number of rows whose timestamps are compared at a time."""
+_BATCH_BYTES: Final = 16 * 1_048_576
+"""The size that a batch should not exceed, judging by its row group's average row. It keeps memory use low."""
 _NEGATIVE_TIME_REMAINDER: Final = 2**64 % 1_000
 """Older Arrow releases wrote a negative time of day for timestamps before 1970. Such a timestamp is correct only when
 read as nanoseconds, and its nanosecond and microsecond readings differ by this remainder.
@@ -151,7 +155,20 @@ class ParquetReader:
             for fine, coarse in self._iter_batches_in_both_units(rows, columns, out_of_range):
                 yield from _replace_out_of_range_columns(fine, coarse).to_batches()
         else:
-            yield from self._file.iter_batches(batch_size=rows, columns=columns)
+            # Arrow's batches span row groups, so only groups with the same batch size are read together.
+            for fitting, groups in groupby(enumerate(self._fit_batch_rows(rows, columns)), itemgetter(1)):
+                numbers = [number for number, _ in groups]
+                yield from self._file.iter_batches(batch_size=fitting, row_groups=numbers, columns=columns)
+
+    def _fit_batch_rows(self, rows: int, columns: Sequence[str] | None) -> Iterator[int]:
+        """Yield a batch size for each row group: `rows`, or fewer if the footer shows that the group has wide rows."""
+        metadata = self._file.metadata
+        selected = None if columns is None else set(columns)
+        paths = self._file.reader.column_paths
+        leaves = [leaf for leaf, path in enumerate(paths) if selected is None or path[0] in selected]
+        for group in map(metadata.row_group, range(metadata.num_row_groups)):
+            size = sum(group.column(leaf).total_uncompressed_size for leaf in leaves)
+            yield max(1, min(rows, _BATCH_BYTES * group.num_rows // max(size, 1))) if group.num_rows else rows
 
     def to_arrow_dataset(self, schema: Any) -> Any:
         """Return the columns in `schema` as an Arrow dataset.
