@@ -45,11 +45,11 @@ def build_app(names: Collection[str]) -> typer.Typer:
         cls=RootCommandGroup,
         help="Enforce data-sharing policies in your pipelines, alone or with partners.",
         epilog=(
-            "To get started, run [cyan]comity init clinic.example[/cyan] in your project, using your"
-            " organization's domain. See docs/quickstart.md.\n\nTo create or join a coalition instead,"
-            " start with [cyan]comity node init[/cyan].\n\nRun [cyan]comity --help-all[/cyan] to list all"
-            " commands.\n\nEvery command supports [cyan]--json[/cyan], and its [cyan]--help[/cyan] includes"
-            " examples."
+            "To get started, send a table to a vendor (see docs/quickstart.md):\n\n"
+            "[cyan]comity init shop.example[/cyan]\n\n"
+            "[cyan]comity export exports/vendor --from customers.csv --to vendor.csv[/cyan]\n\n"
+            "Run [cyan]comity --help-all[/cyan] to list all commands. Every command supports [cyan]--json[/cyan],"
+            " and its [cyan]--help[/cyan] includes examples."
         ),
         no_args_is_help=True,
         rich_markup_mode="rich",

@@ -526,9 +526,11 @@ class Step:
         lifecycle = self._lifecycle
         restricted_table = version.restricted
         content = version.measured
-        messages = [message for _, message in iter_withheld_log_messages(asset.name, [version])]
+        for level, message in iter_withheld_log_messages(asset.name, [version]):
+            # Python shows only warnings by default. `comity export` hides the routine ones, which report no problem.
+            log.warning("Comity: %s", message, extra={"is_routine": level < logging.WARNING})
         written = content.columns if content is not None else ()
-        messages += [
+        messages = [
             f"The permit masks column {source} by name, but does not mask column {column}, which is derived"
             " from it."
             for column in set(asset.sources).intersection(written)

@@ -359,6 +359,11 @@ def print_draft_changes(out: Console, changes: Sequence[Any], previous_epoch: in
         out.print(f"No changes from epoch {previous_epoch}, apart from the signatures.")
         return
     out.print(f"Changes from configuration version (epoch) {previous_epoch} (+ added, - removed, ~ changed):")
+    print_change_list(out, changes)
+
+
+def print_change_list(out: Console, changes: Sequence[Any]) -> None:
+    """Print each change of a draft, marked as added, removed, or changed."""
     for change in changes:
         what = f"{_CHANGE_LABELS.get(change['what'], change['what'])} {change['name']}".rstrip()
         note = f" ({change['note']})" if "note" in change else ""

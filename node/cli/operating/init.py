@@ -26,7 +26,7 @@ from comity.node.cli.terminal.options import (
     declare_argument,
     declare_option,
 )
-from comity.node.cli.terminal.output import Console, print_output
+from comity.node.cli.terminal.output import Console, is_terminal, print_output
 from comity.node.client.local_node import POLICY_FILE, RULES_FOLDER, find_local_node_for_code
 from comity.node.messages.escaping import quote_for_shell
 from comity.protocol.errors import ConfigError
@@ -44,6 +44,9 @@ DEFAULT_PORT_RANGE: Final = range(14_000, 20_000)
 """The ports from which a default is chosen when `--listen` is omitted. They are below the ephemeral range that
 operating systems use for outgoing connections.
 """
+_ADOPTION_ADVICE: Final = (
+    "To add existing tables to the lineage without rebuilding them, run this after audit mode:"
+)
 InitialListenOption = Annotated[
     str | None,
     declare_option(
@@ -62,6 +65,7 @@ InitialListenOption = Annotated[
     "comity init clinic-north.example --address node.clinic-north.example:4001",
     "comity init clinic-north.example --home /srv/comity --dagster my_project",
     "comity init clinic-north.example --organization-key 'pkcs11:token=comity?module-path=/usr/lib/vendor.so'",
+    has_details=True,
 )
 def init(
     at: CommonOptions,
@@ -76,7 +80,7 @@ def init(
     organization_key: NewOrganizationKeyOption = None,
     passphrase_file: PassphraseOption = None,
 ) -> None:
-    """Set up your organization's node, keys, and initial policy in a single-member coalition.
+    """Set up your organization's node, keys, and initial policy.
 
     The command inspects the Dagster project in the current directory or, if there is none, the dbt project and any
     scripts that use `comity.step`. It does not run assets or read any rows. The command then writes a suggested
@@ -93,7 +97,7 @@ def init(
     dbt definition, latest materialization, or source code.
 
     The command also issues a credential for Dagster runs and writes a systemd service unit. You can add
-    coalitions with partners later.
+    partners later.
     """
     from comity.node.coalition.initial_policy import TAXONOMY_FILE
     from comity.node.maintenance.new_node_directory import NodeDirectoryOptions, validate_new_node_directory
@@ -213,82 +217,91 @@ def _print_production_targets(out: Console, home: NodeDirectory, targets: dict[s
 def _print_setup_summary(
     out: Console, value: dict[str, Any], home: NodeDirectory, key: Path | SigningDevice | None
 ) -> None:
-    from comity.node.maintenance.service_unit import SYSTEM_UNITS
-    from comity.node.node_dir.node_directory import HOME_VARIABLE, ORGANIZATION_KEY
+    from comity.node.node_dir.node_directory import ORGANIZATION_KEY
     from comity.node.node_dir.stdin_key import STDIN_KEY
 
-    out.print(
-        f"Created a node for {value['member']} in {home.path}, with a coalition that includes only your"
-        " organization."
-    )
+    if value["written"]:
+        out.print(f"Created a node for {value['member']} in {home.path}, and a policy in {value['policy']}.")
+    else:
+        out.print(
+            f"Created a node for {value['member']} in {home.path}. The policy in {value['policy']} is now active."
+            " The existing file was not modified."
+        )
     if key == STDIN_KEY:
         out.print("The organization key was not stored. Back it up, and pass it to each command that signs.")
     elif key is None or isinstance(key, Path):
-        out.print(
-            f"Back up {key or home.get_key_path(ORGANIZATION_KEY)} in a separate location. This key signs on behalf"
-            " of your organization."
-        )
+        out.print(f"Back up {key or home.get_key_path(ORGANIZATION_KEY)}, your organization's signing key.")
     else:
         out.print(
             f"Your organization key is stored at {key.name}. This URI has been saved in the node directory."
         )
-    out.print(
-        f"The policy in {value['policy']} is now active"
-        + ("." if value["written"] else ". The existing file was not modified.")
-    )
     print_proposed_rules(out, value)
     _print_production_targets(out, home, value["production_targets"])
-    out.print("Changes to the policy take effect only after you publish them:")
-    out.print("  comity policy publish")
-    if os.environ.get(HOME_VARIABLE) != str(home.path):
-        out.print("Next, set the path to the node directory. Your pipeline also needs this variable:")
-        out.print(f"  export {HOME_VARIABLE}={quote_for_shell(home.path.absolute())}")
-    out.print("Start the node. It will run in the background until you run `comity node stop`:")
-    out.print("  comity node start --detach")
-    if value["service"]:
-        out.print("Alternatively, run it as a systemd service:")
-        out.print(f"  sudo install -m 0644 {quote_for_shell(value['service'])} {SYSTEM_UNITS}/")
-        out.print("  sudo systemctl enable --now comity-node")
-    out.print(
-        "To send an existing table to a vendor as a file, continue with `comity export` (see docs/exporter.md).",
-        "For pooled queries, continue with docs/offer.md or docs/pool.md. The remaining steps apply to"
-        " pipelines.",
-        "The policy is enforced from the first run, so dropped columns will be missing from your tables or"
-        " set to NULL.",
-        "If you have existing tables, start in audit mode. Steps run unchanged, and the node only reports"
-        " what it would enforce:",
-        "  comity audit-mode start '*/**'",
+    out.print_details(
+        "Changes to the policy take effect only after you publish them:", "  comity policy publish"
     )
-    _print_integration_steps(out, value["locations"], value["production_targets"])
+    _print_next_step(out, value, home)
 
 
-def _print_integration_steps(out: Console, locations: list[str], targets: dict[str, Any]) -> None:
-    if any(map(is_dbt_location, locations)):
-        option = ""
-        if targets["names"] and not targets["in_use"]:
-            name, *others = targets["names"]
-            option = f" --target {'PRODUCTION_TARGET' if others else quote_for_shell(name)}"
+def _print_next_step(out: Console, value: dict[str, Any], home: NodeDirectory) -> None:
+    """Print how to start the node and send data through it, for the kind of project that was found."""
+    from comity.node.maintenance.service_unit import SYSTEM_UNITS
+    from comity.node.node_dir.node_directory import HOME_VARIABLE
+
+    has_pipeline = bool(value["locations"] or value["assets"] or value["unread"])
+    if has_pipeline:
         out.print(
-            "In your dbt project, put `comity` in front of your dbt commands (see docs/dbt-command.md):",
-            f"  comity dbt build{option}",
-            "To add existing tables to the lineage without rebuilding them, run this once they are no longer in"
-            " audit mode:",
-            f"  comity adopt '*'{option}",
+            "The first run drops the columns that the policy withholds. To keep existing tables as they are, run:",
+            "  comity audit-mode start '*/**'",
+            "Next, start the node:",
         )
-        return
+    else:
+        out.print("Next, send a table:")
+    if os.environ.get(HOME_VARIABLE) != str(home.path):
+        out.print(f"  export {HOME_VARIABLE}={quote_for_shell(home.path.absolute())}")
+    # In a terminal, the first export starts the node.
+    if has_pipeline or not (out.is_brief and is_terminal()):
+        out.print("  comity node start --detach")
+    if not has_pipeline:
+        out.print("  comity export exports/vendor --from TABLE.csv --to vendor.csv")
+    elif any(map(is_dbt_location, value["locations"])):
+        _print_dbt_steps(out, value["production_targets"])
+    elif value["locations"] or value["unread"]:
+        _print_dagster_steps(out, value["locations"])
+    else:
+        out.print("Then run your scripts (see docs/python.md).")
+    if value["service"]:
+        out.print_details(
+            "To run the node as a systemd service instead:",
+            f"  sudo install -m 0644 {quote_for_shell(value['service'])} {SYSTEM_UNITS}/",
+            "  sudo systemctl enable --now comity-node",
+        )
+
+
+def _print_dbt_steps(out: Console, targets: dict[str, Any]) -> None:
+    option = ""
+    if targets["names"] and not targets["in_use"]:
+        name, *others = targets["names"]
+        option = f" --target {'PRODUCTION_TARGET' if others else quote_for_shell(name)}"
+    out.print("Then put `comity` in front of your dbt commands:", f"  comity dbt build{option}")
+    out.print_details(_ADOPTION_ADVICE, f"  comity adopt '*'{option}")
+
+
+def _print_dagster_steps(out: Console, locations: list[str]) -> None:
     out.print(
-        "In a script, notebook, or Airflow or Prefect task, use comity.step (see docs/python.md).",
-        "In a Dagster project, add these two lines at the end of your definitions file:",
+        "Then add these two lines at the end of your definitions file:",
         "  from comity.dagster_bridge import govern",
         "  defs = govern(defs)",
+    )
+    out.print_details(
         "If you build your definitions in a function (@definitions), return govern(...) from that function"
         " instead.",
-        "To add existing tables to the lineage, run this once they are no longer in audit mode:",
+        _ADOPTION_ADVICE,
     )
     if not locations:
-        out.print("  comity adopt '*' --file FILE    # FILE is your definitions file")
+        out.print_details("  comity adopt '*' --file FILE    # FILE is your definitions file")
     for location in locations:
         if location.endswith(".py"):
-            out.print(f"  comity adopt '*' --file {quote_for_shell(os.path.relpath(location))}")
+            out.print_details(f"  comity adopt '*' --file {quote_for_shell(os.path.relpath(location))}")
         else:
-            out.print(f"  comity adopt '*' --module {location}")
+            out.print_details(f"  comity adopt '*' --module {location}")

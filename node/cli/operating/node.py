@@ -194,6 +194,7 @@ def _print_init_summary(out: Console, home: NodeDirectory, card: Card, notes: li
     "comity node start --home NODE_DIR",
     "comity node start --address node.clinic-north.example:4001",
     "comity node start --home NODE_DIR --json --log-file node.log",
+    has_details=True,
 )
 def start(
     at: CommonOptions,
@@ -224,7 +225,10 @@ def start(
         options = [f"--address={host}" for host in address or ()]
         options += [f"--listen={listen}"] if listen else []
         options += ["--until-eof"] if until_eof else []
-        _start_in_background(home, log_file, options, as_json=at.as_json)
+        ready = start_in_background(home, log_file, options, as_json=at.as_json)
+        _print_ready_message(ready, as_json=at.as_json)
+        if not at.as_json:
+            Console().print_details(f"Logs are written to {ready['log']}.")
         return
     _save_addresses_and_lock(home, address or [], listen)
     from comity.node.dev.lifeline import exit_when_stdin_closes
@@ -281,9 +285,10 @@ def stop(at: CommonOptions) -> None:
     show_lines({"home": str(signing.home.path), "stopped": was_running}, at.as_json, message)
 
 
-def _start_in_background(
+def start_in_background(
     home: NodeDirectory, log_file: Path | None, options: list[str], *, as_json: bool
-) -> None:
+) -> dict[str, Any]:
+    """Start the node as a background process, and return its ready message."""
     from comity.node.cli.operating.node_detach_and_stop import start_detached
     from comity.node.node_dir.config import read_config
 
@@ -291,18 +296,22 @@ def _start_in_background(
     home.require_private()
     read_config(home.config)
     log = (log_file or home.logs / "node.log").absolute()
-    _print_ready_message(start_detached(home, log, options, as_json=as_json), as_json=as_json)
-    if not as_json:
-        Console().print(f"Logs are written to {log}.")
+    return start_detached(home, log, options, as_json=as_json)
 
 
 def _print_ready_message(ready: dict[str, Any], *, as_json: bool) -> None:
     if as_json:
         print_json(ready)
+        return
+    addresses = ", ".join(ready["addresses"])
+    where = f"listening on {addresses}" if addresses else "not listening for other nodes"
+    if not Console().is_brief:
+        line = f"{ready['node']} is ready: {where}, local API at {ready['socket']}"
+    elif all(address.startswith("/ip4/127.") for address in ready["addresses"]):
+        line = f"The node for {ready['member']} is ready."
     else:
-        addresses = ", ".join(ready["addresses"])
-        where = f"listening on {addresses}" if addresses else "not listening for other nodes"
-        print(f"{ready['node']} is ready: {where}, local API at {ready['socket']}", flush=True)  # noqa: T201
+        line = f"The node for {ready['member']} is ready: {where}"
+    print(line, flush=True)  # noqa: T201
 
 
 def _save_addresses_and_lock(home: NodeDirectory, addresses: list[str], listen: str | None) -> None:

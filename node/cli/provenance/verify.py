@@ -10,22 +10,19 @@ from contextlib import suppress
 from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 import typer
 
-from comity.libraries.phrases import format_count
-from comity.node.cli.provenance.report_output import LEVEL_MEANINGS, print_membership_changes
+from comity.node.cli.provenance.verify_output import WRITER_CLAIMS, print_bundle_report
 from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.errors import NEGATIVE, UNMET, USAGE
-from comity.node.cli.terminal.formatting import format_asset_partition, shorten_id
 from comity.node.cli.terminal.options import JsonOption, declare_argument, declare_option
-from comity.node.cli.terminal.output import Console, print_output
+from comity.node.cli.terminal.output import print_output
 from comity.node.cli.terminal.progress import show_progress
-from comity.node.client.problems import RequestRefusedError, format_truncated_list
-from comity.node.messages.version_states import format_version_state
-from comity.node.messages.vouchers import build_voucher_rows, describe_voucher
+from comity.node.client.problems import RequestRefusedError
+from comity.node.messages.vouchers import build_voucher_rows
 from comity.node.messages.workloads import describe_workload
 from comity.protocol.errors import ConfigError, DecodeError, VerificationError
 from comity.protocol.limits import BUNDLE_BYTES_MAX
@@ -33,26 +30,8 @@ from comity.protocol.limits import BUNDLE_BYTES_MAX
 if TYPE_CHECKING:
     from comity.attestation.bundles.offline import BundleReport
     from comity.attestation.bundles.roots import Roots
-    from comity.node.cli.provenance.verify_table import DataReport
 
 app = create_command_group()
-
-_KIND_LABELS: Final = {
-    "actuation": "materialization record",
-    "address": "address record",
-    "acknowledgement": "acknowledgment",
-    "ask": "vote request",
-    "commit": "ballot commit vote",
-    "erased": "erased record",
-    "misbehaviour": "misbehavior proof",
-    "prepare": "ballot prepare vote",
-    "question": "pooled query",
-    "recognised_epoch": "recognized epoch",
-    "reference_values": "reference value record",
-    "share_release": "release record",
-    "start": "start record",
-}
-"""Display names for the record kinds whose own names aren't self-explanatory. JSON output uses the keys."""
 
 RootsOption = Annotated[
     Path | None,
@@ -105,6 +84,7 @@ WitnessOption = Annotated[
         f"[bold]Exit status:[/bold] 0 verified; {NEGATIVE} altered or not authentic; {USAGE} invalid option or file;"
         f" {UNMET} authentic report with a failed summary check."
     ),
+    has_details=True,
 )
 def verify(
     bundle: Annotated[
@@ -135,10 +115,10 @@ def verify(
 ) -> None:
     """Verify a bundle or report offline, without a node.
 
-    The command reports one of two verification levels. The level `signed` means that all signatures, record
-    chains, and certificates are valid, and that the records follow the protocol's rules. The higher level,
-    `re-judged`, means that the command also re-evaluated the policy for every vote, and that each result
-    matched the signed vote byte for byte.
+    With --verbose, the command reports one of two verification levels. The level `signed` means that all
+    signatures, record chains, and certificates are valid, and that the records follow the protocol's rules. The
+    higher level, `re-judged`, means that the command also re-evaluated the policy for every decision, and that each
+    result matched the signed one byte for byte. The lower level is reported even without --verbose.
 
     With --data, the command also checks that the file has the recorded digest, even within a gzip or ZIP file.
     Decrypt an encrypted file first. With the `tables` extra, it then checks the file's columns, row count, and
@@ -186,7 +166,9 @@ def verify(
                     unpacked_path, pinned_roots, requirements, is_pinned=is_pinned, as_json=as_json
                 )
             else:
-                _verify_file(bundle, pinned_roots, data, as_json=as_json)
+                _verify_file(
+                    bundle, pinned_roots, data, has_fingerprint=fingerprint is not None, as_json=as_json
+                )
         except VerificationError as exc:
             if exc.reason != "pin_not_reached":
                 raise
@@ -241,7 +223,9 @@ def _find_roots_in_bundle(file: Path, digits: str | None) -> Roots:
     )
 
 
-def _verify_file(bundle: Path, pinned_roots: Roots, data_file: Path | None, *, as_json: bool) -> None:
+def _verify_file(
+    bundle: Path, pinned_roots: Roots, data_file: Path | None, *, has_fingerprint: bool, as_json: bool
+) -> None:
     from comity.attestation.bundles.engine_ids import verify_with_pinned_engines
     from comity.attestation.bundles.offline import verify_bundle
     from comity.attestation.bundles.roots import compute_roots_fingerprint
@@ -284,7 +268,9 @@ def _verify_file(bundle: Path, pinned_roots: Roots, data_file: Path | None, *, a
         value["data"] = asdict(checks)
         value["writer_claims"] = [name for name in value["writer_claims"] if name not in checks.checked]
     print_output(
-        value, as_json, lambda out: _print_verification_report(out, report, pinned_roots, digits, checks)
+        value,
+        as_json,
+        lambda out: print_bundle_report(out, report, pinned_roots, checks, has_fingerprint=has_fingerprint),
     )
 
 
@@ -302,7 +288,7 @@ def _convert_report_to_dict(report: BundleReport, pinned_roots: Roots, digits: s
         "votes_rejudged": report.votes_rejudged,
         "why_not_rejudged": report.why_not_rejudged,
         "targets": list(report.targets),
-        "writer_claims": ["outcome", *_WRITER_CLAIMS],
+        "writer_claims": ["outcome", *WRITER_CLAIMS],
         "workloads": [
             {
                 "actuation": version.id.hex(),
@@ -326,30 +312,6 @@ _EARLIER_ROOTS_HINT = (
     " or for a new export of the bundle. Obtain the roots through the same channel as your current roots,"
     " never together with the bundle."
 )
-_WRITER_CLAIMS = {
-    "seen": "According to the writer: {} A bundle cannot show that the table is unchanged.",
-    "sha256": "According to the writer, the file's SHA-256 digest is {}.",
-    "columns": "According to the writer, the columns are: {}.",
-    "withheld": "According to the writer, Comity withheld {}.",
-}
-"""Message templates for the fields that come from a version's materialization record, which only the writer signs."""
-_WRITER_NOTE = (
-    "The coalition signed each version's permit. Only the writer signed the record of what the version"
-    " contains and that it was committed. The voters did not inspect the data."
-)
-_UPSTREAM_RESTRICTIONS_NOTE = (
-    "This list may omit columns that were masked, pseudonymized, generalized, or dropped upstream."
-    " An inherited row filter covers only the rows of the input that had it."
-)
-"""A version doesn't inherit the obligations that replace values (docs/spec/lineage.md section 1)."""
-_TARGET_FIELD_MESSAGES = {
-    "adopted": "{}",
-    **_WRITER_CLAIMS,
-    "restrictions": "Restrictions required by this version's permit or inherited from its inputs: {}.",
-    "authors": "Its code was written by {}.",
-    "reviewers": "Its code was reviewed by {}.",
-    "forge_reviews": "According to CI ({}), the code host recorded a review of its code.",
-}
 
 
 def _explain_decode_error(data: bytes, error: DecodeError) -> str:
@@ -374,93 +336,3 @@ def _explain_decode_error(data: bytes, error: DecodeError) -> str:
         if text.isprintable() or "\n" in text
         else "This is not a bundle."
     )
-
-
-def _format_record_count(kind: str, count: int) -> str:
-    """Format the number of records of one kind, such as `2 vote requests`."""
-    label = _KIND_LABELS.get(kind, kind.replace("_", " "))
-    if count != 1 and label.endswith("y"):
-        return f"{count} {label.removesuffix('y')}ies"
-    return format_count(count, label)
-
-
-def _print_workloads(out: Console, report: BundleReport) -> None:
-    """Print one line for each asset and workload, starting with the bundle's targets."""
-    targets = {target["id"] for target in report.targets}
-    labels: dict[tuple[bool, str, str], list[str]] = {}
-    for version, workload in report.workloads:
-        body = version.body
-        message = describe_workload(workload, version.member)["message"]
-        label = f"{format_asset_partition(body.asset, body.partition)} ({shorten_id(version.id.hex())})"
-        labels.setdefault((version.id.hex() not in targets, body.asset, message), []).append(label)
-    for (is_upstream, _, message), names in sorted(labels.items()):
-        out.print(f"Workload for {'upstream ' if is_upstream else ''}{format_truncated_list(sorted(names))}:")
-        out.print(f"  {message}")
-
-
-def _print_target_details(out: Console, target: dict[str, str]) -> None:
-    if "tier" in target:
-        is_signed = target["tier"] > "1" and target["outcome"] == "promoted"
-        signature_note = ", and signed by the attested execution context" if is_signed else ""
-        verb = "adopted" if "adopted" in target else "written"
-        out.print(f"  It was {verb} at trust tier {target['tier']}{signature_note}.")
-    for name in filter(target.get, _TARGET_FIELD_MESSAGES):
-        out.print(f"  {_TARGET_FIELD_MESSAGES[name].format(target[name])}")
-        if name == "restrictions":
-            out.print(f"    {_UPSTREAM_RESTRICTIONS_NOTE}")
-    if target.get("accused"):
-        out.print(f"  This proves that {target['accused']} signed conflicting records: {target['rule']}.")
-    elif "rule" in target:
-        out.print("  This does not prove misbehavior by any member.")
-
-
-def _print_verification_report(
-    out: Console, report: BundleReport, pinned_roots: Roots, fingerprint: str, checks: DataReport | None
-) -> None:
-    out.print(f"Roots: {pinned_roots.name}, pinned at epoch {pinned_roots.epoch_number}")
-    out.print(f"  fingerprint {fingerprint}")
-    out.print("  Compare this fingerprint with one that you obtained directly from the coalition.")
-    out.print(f"Level: {report.level}" + (f" ({report.why_not_rejudged})" if report.why_not_rejudged else ""))
-    out.print(f"  {LEVEL_MEANINGS[report.level]}")
-    if not report.cosigned:
-        out.print("Not cosigned: the bundle cannot prove that its authors did not also sign other records.")
-    out.print(
-        f"Verified: {format_count(report.records, 'record')}, up to epoch {report.epoch_number},"
-        f" {format_count(report.votes_rejudged, 'vote')} re-evaluated"
-    )
-    print_membership_changes(out, report)
-    for kind, count in report.kinds.items():
-        out.print(f"  {_format_record_count(kind, count)}")
-    for target in report.targets:
-        outcome = target.get("outcome", "")
-        kind = target["kind"]
-        if kind == "actuation":
-            outcome = format_version_state(outcome)
-            kind = "version"
-        description = " ".join((outcome, kind, target.get("asset", ""), target.get("partition", "")))
-        epoch_note = f", decided under epoch {target['epoch']}" if "epoch" in target else ""
-        out.print(
-            f"Target: {' '.join(description.split())} by {target['member']} ({shorten_id(target['id'])}){epoch_note}"
-        )
-        checked = checks.checked if checks is not None else ()
-        _print_target_details(out, {name: text for name, text in target.items() if name not in checked})
-    _print_workloads(out, report)
-    if any(target["kind"] == "actuation" for target in report.targets):
-        out.print(_WRITER_NOTE)
-    for row in build_voucher_rows(report.vouched):
-        out.print(f"Voucher from a recognized coalition: {describe_voucher(row)}.")
-    for asset in report.crossed_into:
-        out.print(
-            f"{asset} is also derived from data outside this coalition. Only the asset's writer vouches for"
-            " that data."
-        )
-    for note in report.notes:
-        out.print(f"Note: {note}.")
-        out.print(
-            "  The members may have signed that epoch several days after it was drafted. If not, ask them"
-            " who had access to the old keys."
-        )
-    if checks is not None:
-        out.print(f"Checked in {checks.file}:", *(f"  {line}" for line in checks.checked.values()))
-        out.print("Not checked:", *(f"  {line}" for line in checks.not_checked.values()))
-        out.print(f"Result: {checks.file} is the file that was recorded.")

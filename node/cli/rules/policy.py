@@ -559,6 +559,7 @@ def _print_comparison_summary(
     "comity policy publish",
     "comity policy publish --coalition study --policy study.toml",
     "comity policy publish site/policy.toml --home NODE_DIR --out next.toml",
+    has_details=True,
 )
 def publish(
     at: SigningOptions,
@@ -595,7 +596,7 @@ def publish(
 ) -> None:
     """Validate the project's policy, show what will change, and activate it.
 
-    The command publishes comity/policy.toml in your organization's single-member coalition, leaving other
+    The command publishes comity/policy.toml as your organization's own policy, leaving other
     policies unchanged. To catch typos, it rejects a policy that uses a class that looks misspelled or is not
     referenced anywhere else. If a column looks misspelled, or if the change would remove a protection from an
     asset, the command asks for confirmation. If comity/recipients.toml exists, it is published too.
@@ -637,7 +638,7 @@ def publish(
     )
 
 
-@register_command(app, "review", "comity policy review", "comity policy review --check")
+@register_command(app, "review", "comity policy review", "comity policy review --check", has_details=True)
 def review(
     at: SigningOptions,
     policy: Annotated[

@@ -16,7 +16,11 @@ from typing import Any, Final
 
 import msgspec
 
-from comity.node.cli.membership.coalition_output import print_coalition_warnings, print_draft_changes
+from comity.node.cli.membership.coalition_output import (
+    print_change_list,
+    print_coalition_warnings,
+    print_draft_changes,
+)
 from comity.node.cli.membership.coalition_proposals import DEFAULT_PROPOSAL_DAYS, submit_draft
 from comity.node.cli.membership.draft_consequences import describe_newly_shared_assets
 from comity.node.cli.membership.protection_losses import (
@@ -175,7 +179,7 @@ def publish_project_policy(
     ]
     value |= {"epoch": len(current.epochs), "outdated": find_outdated_assets(signing, draft_spec)}
     if not at.as_json:
-        _print_policy_changes(Console(), value, effects, [policy.name for policy in unchanged_policies])
+        _print_policy_changes(Console(), value, effects, unchanged_policies, current)
     typo_lines = [f"{typo['file']}:{typo['line']}: {typo['message']}; {typo['hint']}" for typo in typos]
     concerns = [*typo_lines, *recipients.losses, *losses, *concerns]
     is_weakening = bool(losses) and not _is_unused_starter_policy(signing, current)
@@ -493,12 +497,17 @@ def _print_policy_changes(
     out: Console,
     value: dict[str, Any],
     effects: Sequence[ProtectionChange],
-    unchanged_policies: Sequence[str],
+    unchanged_policies: Sequence[NamedPolicy],
+    current: CoalitionFile,
 ) -> None:
     print_coalition_warnings(out, value["warnings"])
     # The per-asset summary already explains the effect of changed entries and rules.
     others = [change for change in value["changes"] if not (effects and _is_covered_by_asset_summary(change))]
-    if others:
+    if out.is_brief and len(current.current_members) == 1:
+        if others := [change for change in others if not (effects and _is_plain_new_entry(change))]:
+            out.print("Changes (+ added, - removed, ~ changed):")
+            print_change_list(out, others)
+    elif others:
         print_draft_changes(out, others, value["epoch"] - 1)
     for change in effects:
         out.print(
@@ -507,7 +516,14 @@ def _print_policy_changes(
             *(f"  will no longer {text}" for text in change.lost),
         )
     if unchanged_policies:
-        out.print(f"These policies are unchanged: {', '.join(unchanged_policies)}.")
+        out.print(f"These policies are unchanged: {', '.join(policy.name for policy in unchanged_policies)}.")
+
+
+def _is_plain_new_entry(change: dict[str, Any]) -> bool:
+    """Check whether a change adds an entry without a declared recipient, which the per-asset summary omits."""
+    return (
+        change["what"] == "asset" and not change["before"] and not change["after"].get("declared_recipient")
+    )
 
 
 def _is_covered_by_asset_summary(change: dict[str, Any]) -> bool:
@@ -522,23 +538,28 @@ def _is_covered_by_asset_summary(change: dict[str, Any]) -> bool:
 
 
 def _print_publish_result(out: Console, value: dict[str, Any], *, has_partners: bool) -> None:
+    if not value["in_force"]:
+        out.print(
+            f"Proposed the change to {value['coalition']}. Waiting for signatures from:"
+            f" {', '.join(value['missing'])}."
+        )
+        out.print("They can see the proposal by running:", "  comity coalition proposals")
+    elif out.is_brief and not has_partners:
+        out.print("The rules are now active.")
+    else:
+        out.print(
+            f"The rules are now active in {value['coalition']}, as configuration version {value['epoch']}."
+        )
     for change in value["recipients"]:
         out.print(change)
     print_outdated_assets(
         out, value["outdated"], value["epoch"], has_partners=has_partners, is_active=value["in_force"]
     )
     if value["in_force"]:
-        out.print(
-            f"The rules are now active in {value['coalition']}, as configuration version {value['epoch']}."
-        )
-        out.print("Existing data does not change until you rematerialize it.")
-        out.print(
+        # These warnings matter only if some stored data doesn't comply, or couldn't be checked.
+        print_warning = out.print_details if value["outdated"] == [] else out.print
+        print_warning(
+            "Existing data does not change until you rematerialize it.",
             "Comity's stores also retain earlier versions. When you share a table, send only its file,"
-            " never the whole directory."
+            " never the whole directory.",
         )
-    else:
-        out.print(
-            f"Proposed the change to {value['coalition']}. Waiting for signatures from:"
-            f" {', '.join(value['missing'])}."
-        )
-        out.print("They can see the proposal by running:", "  comity coalition proposals")

@@ -9,7 +9,7 @@ import re
 import shlex
 import stat
 from collections import defaultdict
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
@@ -44,7 +44,7 @@ from comity.node.coalition.column_proposals import propose_column_decisions
 from comity.node.coalition.earlier_entries import find_earlier_entries, is_entry_removed
 from comity.node.coalition.epoch_view import get_epoch_policies
 from comity.node.coalition.export_neighbors import NEIGHBOR_REASON_PREFIX, find_export_neighbors
-from comity.node.coalition.governance_files import FILE_BYTES_MAX, read_policy
+from comity.node.coalition.governance_files import FILE_BYTES_MAX, PolicySource, read_policy
 from comity.node.coalition.initial_policy import write_missing_policy_files
 from comity.node.coalition.personal_column_names import guess_special_category
 from comity.node.coalition.policy_dbt_comparison import DbtProject
@@ -132,6 +132,8 @@ class _ExportReview:
     """The lines that suggest the list filters of other entries."""
     subject: str = ""
     """The column that is proposed as the entry's `subject`."""
+    is_compact: bool = False
+    """Whether to show only the suggestions, without the values that they are based on."""
 
     @property
     def name(self) -> str:
@@ -201,18 +203,47 @@ def review_project_policy(at: SigningOptions, policy_path: Path | None, *, check
     if not source.policy.closed and (yes or typer.confirm(close_prompt, default=True)):
         policy.close_data_class(OUTGOING)
     if not at.as_json:
-        _print_review_summary(out, _build_export_reviews(exports, policy), exports)
+        is_edited = policy.document.text != source.lines.document.text
+        _print_review_summary(out, _build_export_reviews(exports, policy), exports, is_edited=is_edited)
     _write_policy_file(path, policy.document.text, source.lines.document.text)
     print_coalition_warnings(out, [] if at.as_json else list_build_problems(path, project, member))
     # The user has confirmed only the edits from this review. Any other unpublished edits in the file get the usual
     # confirmation prompt.
-    was_active = any(
-        compiles_to_policy(source, other)
-        for other in get_epoch_policies(current, current.epochs[-1]).values()
-    )
-    _publish_unless_remote(at, path, yes=yes, accept_loss=was_active)
+    _publish_unless_remote(at, path, yes=yes, accept_loss=_is_policy_active(source, current))
     if not at.as_json:
         _print_other_coalition_reminders(out, _group_undecided_by_coalition(other_coalitions))
+
+
+def review_first_export(at: SigningOptions, name: str, path: Path, before_prompt: Callable[[], None]) -> bool:
+    """Prompt for the first allowlist of one export, publish it, and return whether there is one now.
+
+    The node must have no partners. Nothing happens if the file `path` has edits that would be published too.
+    """
+    signing = at.load_signing_context()
+    current = signing.read_coalition_file()
+    source = read_policy(path)
+    if not _is_policy_active(source, current):
+        return False
+    exports = signing.create_reader_client().list_exports()
+    policy = PolicyEditor(source.lines.document)
+    reviews = [each for each in _build_export_reviews(exports, policy) if each.name == name and each.columns]
+    if len(reviews) != 1:
+        return False
+
+    out = Console()
+    review = _add_rename_advice(reviews[0], exports, policy, find_dbt_project(path), path, is_shared=False)
+    before_prompt()
+    _review_export(out, replace(review, is_compact=out.is_brief), policy, yes=False)
+    if policy.document.text == source.lines.document.text:
+        return False
+    _write_policy_file(path, policy.document.text, source.lines.document.text)
+    publish_project_policy(at, [path], None, yes=False, accept_loss=True)
+    return "keep" in policy.find_entry(review.export.asset)
+
+
+def _is_policy_active(source: PolicySource, current: CoalitionFile) -> bool:
+    policies = get_epoch_policies(current, current.epochs[-1]).values()
+    return any(compiles_to_policy(source, policy) for policy in policies)
 
 
 def _publish_unless_remote(at: SigningOptions, path: Path, *, yes: bool, accept_loss: bool) -> None:
@@ -635,7 +666,7 @@ def _report_undecided_exports(
         print_coalition_warnings(out, shadowed)
         for review in undecided:
             _print_export_review(out, review)
-        _print_review_summary(out, reviews, exports)
+        _print_review_summary(out, reviews, exports, is_edited=False)
         _print_other_coalition_reminders(out, other_coalitions)
         if undecided and not check:
             out.print(
@@ -661,8 +692,10 @@ def _format_subject(review: _ExportReview) -> str:
 
 
 def _print_export_review(out: Console, review: _ExportReview) -> None:
-    out.print("", review.name, *review.rename_advice, *review.filter_advice)
-    if review.subject:
+    heading = [] if review.is_compact else ["", review.name]
+    for line in (*heading, *review.rename_advice, *review.filter_advice):
+        out.print(line)
+    if review.subject and not review.is_compact:
         out.print(f"Suggested, so that `comity why --subject` can search it: {_format_subject(review)}")
     if review.lacks_entry:
         out.print(
@@ -671,22 +704,23 @@ def _print_export_review(out: Console, review: _ExportReview) -> None:
     if len(review.columns) > _TABLE_ROWS_MAX:
         _print_column_groups(out, review.columns)
         return
-    rows = (
-        (
-            column.name,
-            format_truncated_list(column.sources) or "-",
-            column.values,
-            f"{column.decision}: {column.reason}",
-        )
-        for column in review.columns
-    )
+    cells = {
+        "COLUMN": [column.name for column in review.columns],
+        "SOURCES": [format_truncated_list(column.sources) or "-" for column in review.columns],
+        "VALUES": [column.values for column in review.columns],
+        "SUGGESTION": [f"{column.decision}: {column.reason}" for column in review.columns],
+    }
+    if out.is_brief and not any(column.sources for column in review.columns):
+        del cells["SOURCES"]
+    if review.is_compact:
+        del cells["VALUES"]
     empty_message = (
         "The step does not return a table."
         if review.export.is_unseen
         else "The asset's columns are not known yet. Run it once first."
     )
     print_table(
-        out, ("COLUMN", "SOURCES", "VALUES", "SUGGESTION"), rows, empty_message, width_max=_TABLE_WIDTH_MAX
+        out, list(cells), zip(*cells.values(), strict=True), empty_message, width_max=_TABLE_WIDTH_MAX
     )
 
 
@@ -735,7 +769,11 @@ def _print_missing_subjects(out: Console, reviews: list[_ExportReview]) -> None:
             )
 
 
-def _print_review_summary(out: Console, reviews: list[_ExportReview], exports: ExportsResponse) -> None:
+def _print_review_summary(
+    out: Console, reviews: list[_ExportReview], exports: ExportsResponse, *, is_edited: bool
+) -> None:
+    # After an edit, the result is the change that is about to be published.
+    print_status = out.print_details if is_edited else out.print
     _print_stored_data_warnings(out, exports)
     for review in (review for review in reviews if review.export.own_writes):
         out.print(
@@ -772,7 +810,7 @@ def _print_review_summary(out: Console, reviews: list[_ExportReview], exports: E
         )
     undecided = [review.name for review in reviews if review.is_undecided]
     if undecided or exports.unclassified:
-        out.print(
+        print_status(
             "If you have deleted an asset from your project but this command still reports it, mark it as"
             " retired: add an exact entry for it above the wildcard entries, containing only"
             f' data_class = "{RETIRED}" and keep = []. Then publish the policy. This does not apply to'
@@ -783,7 +821,7 @@ def _print_review_summary(out: Console, reviews: list[_ExportReview], exports: E
     elif not any(review.export.columns or review.export.is_unseen for review in reviews):
         out.print("No exports have run yet. Run your pipeline once, then rerun this command.")
     else:
-        out.print(
+        print_status(
             "There are no undecided columns in the exports that have run. Future runs will warn you if"
             " another asset appears to export data."
         )

@@ -213,8 +213,10 @@ def print_proposed_rules(out: Console, value: dict[str, Any]) -> None:
 def _print_rule_effects(out: Console, value: dict[str, Any]) -> None:
     """Print what newly generated rules will do in the next run, and what the user still needs to check."""
     proposals = value["proposals"]
+    if out.is_brief and value["closed"] and not (value["assets"] or value["locations"]):
+        return
     if value["assets"]:
-        out.print(f"Proposed rules based on the project's {format_count(value['assets'], 'asset')}.")
+        out.print_details(f"Proposed rules based on the project's {format_count(value['assets'], 'asset')}.")
     else:
         out.print("No Dagster assets or comity.step outputs were found in this directory.")
         out.print(
@@ -234,12 +236,18 @@ def _print_rule_effects(out: Console, value: dict[str, Any]) -> None:
     effects = [row["next_run"] for row in proposals if row["next_run"]]
     for line in effects or ["No exports were detected, so no columns are dropped yet."]:
         out.print(line)
-    out.print(
+    # Without a detected export, this is how the user protects one.
+    print_advice = out.print_details if effects else out.print
+    print_advice(
         f'An asset is treated as an export if its entry in {value["policy"]} has data_class = "outgoing".'
     )
     if value["closed"]:
-        out.print('An export stores only the columns in its allowlist, such as keep = ["ward", "days"].')
-        out.print(f"Write the allowlists by hand, or run your pipeline once and then run: {REVIEW_COMMAND}")
+        out.print_details(
+            'An export stores only the columns in its allowlist, such as keep = ["ward", "days"].'
+        )
+        out.print_details(
+            f"Write the allowlists by hand, or run your pipeline once and then run: {REVIEW_COMMAND}"
+        )
     else:
         out.print(
             "This policy is open: an export drops only the columns in the policy's `personal` list, and all"
@@ -248,7 +256,7 @@ def _print_rule_effects(out: Console, value: dict[str, Any]) -> None:
         out.print(
             f"To export only allowlisted columns, run your pipeline once and then run: {REVIEW_COMMAND}"
         )
-    out.print(f"To get started, you only need to edit {value['policy']}.")
+    out.print_details(f"To get started, you only need to edit {value['policy']}.")
 
 
 def _print_proposal_table(out: Console, proposals: list[dict[str, Any]], policy: str) -> None:

@@ -42,7 +42,7 @@ app = create_command_group()
 
 _EXIT_STATUS_HELP: Final = (
     f"[bold]Exit status:[/bold] 0 delivered; {NEGATIVE} refused, failed, or delivery not confirmed; {USAGE} invalid"
-    f" option or setting; {UNREACHABLE} node unreachable; {DEFERRED} decision pending."
+    f" option or setting; {UNREACHABLE} node unreachable; {DEFERRED} decision pending; 130 interrupted."
 )
 _SEQUENCE_HELP: Final = "With --recipient, the delivery's sequence number. The node continues from it."
 _DirectUpload = Annotated[
@@ -79,6 +79,7 @@ _SequenceNumber = Annotated[int, declare_number_option(0, SEQUENCE_MAX, _SEQUENC
     "comity export --all --dry-run",
     "comity export --recipient rxco",
     statuses=_EXIT_STATUS_HELP,
+    has_details=True,
 )
 def export(
     at: CommonOptions,
@@ -131,8 +132,9 @@ def export(
     file's hash, checks again that the file may be sent, uploads it, and signs the delivery. If the export is refused or
     interrupted, the destination keeps its previous file.
 
-    The first run of a new export sends nothing. It reports the source's columns, so that `comity policy review` can
-    build the allowlist. If the source has a record, it must match that record. See docs/exporter.md.
+    A new export needs an allowlist. In a terminal, and without partners, the command prompts for one, and starts the
+    node if it has never run. Otherwise, it sends nothing until you have run `comity policy review`. If the source has
+    a record, it must match that record. See docs/exporter.md.
 
     With --recipient or --all, the exports and their settings come from the node. See docs/recipients.md.
     """
@@ -186,7 +188,7 @@ def export(
             raise ConfigError(
                 "--missing, --date, --sequence, and --yes apply only to recipients. Add --all or --recipient."
             )
-        _run_export(options, attempt, bundle, as_json=at.as_json)
+        _run_single_export(at, options, attempt, bundle)
         return
     from comity.node.cli.running.export_feeds import FeedJob, FeedSelection
 
@@ -208,18 +210,48 @@ def _record_told_by_hand(at: CommonOptions, recipient: str, *, is_dry_run: bool)
     show_lines({"recipient": recipient}, at.as_json, f"Recorded that someone has told {recipient}.")
 
 
-def _run_export(
-    options: ExportOptions, attempt: ExportAttempt, bundle: Path | None, *, as_json: bool
+def _run_single_export(
+    at: CommonOptions, options: ExportOptions, attempt: ExportAttempt, bundle: Path | None
 ) -> None:
-    from comity.node.cli.running.export_unpublished import require_destination_in_file
-    from comity.steps.export.command import Export
-    from comity.steps.export.dry_run import DryRun
-    from comity.steps.lifecycle.errors import StepError
+    """Run an export that the command line describes, and help a person in a terminal through its first run."""
+    from comity.node.cli.running import export_first_use
+    from comity.steps.export.attempts import ExportAttempt
 
     if not (options.asset and options.source and options.destination):
         raise ConfigError(
             "Specify ASSET, --from, and --to. To send published feeds, use --recipient or --all."
         )
+    is_guided = not attempt.is_dry_run and export_first_use.can_guide_user(at, options.home)
+    if is_guided:
+        export_first_use.start_unused_node(at)
+    job, error = _run_export(options, attempt, bundle, as_json=at.as_json)
+    needs_allowlist = error is not None and "export_unlisted" in error.codes
+    if (
+        is_guided
+        and needs_allowlist
+        and export_first_use.choose_columns(at, options.asset, job.report.destination)
+    ):
+        job, error = _run_export(
+            options, ExportAttempt(options.asset, options.home), bundle, as_json=at.as_json
+        )
+
+    if error is not None:
+        raise _report_failure(job, options, error, as_json=at.as_json)
+    if attempt.is_dry_run:
+        show_lines(asdict(job.report), at.as_json, *export_output.describe_preview(job.report))
+    else:
+        _report_delivery(job, bundle, as_json=at.as_json)
+
+
+def _run_export(
+    options: ExportOptions, attempt: ExportAttempt, bundle: Path | None, *, as_json: bool
+) -> tuple[Export, StepError | None]:
+    """Run an export once, and return it with the error that stopped it, if there was one."""
+    from comity.node.cli.running.export_unpublished import require_destination_in_file
+    from comity.steps.export.command import Export
+    from comity.steps.export.dry_run import DryRun
+    from comity.steps.lifecycle.errors import StepError
+
     error: StepError | None = None
     with export_output.show_export_progress(as_json=as_json) as progress:
         with attempt.report_failures():
@@ -235,12 +267,7 @@ def _run_export(
         except KeyboardInterrupt:
             progress.print_above(f"comity: Interrupted. {job.report.describe_failure()}")
             raise
-    if error is not None:
-        raise _report_failure(job, options, error, as_json=as_json)
-    if attempt.is_dry_run:
-        show_lines(asdict(job.report), as_json, *export_output.describe_preview(job.report))
-    else:
-        _report_delivery(job, bundle, as_json=as_json)
+    return job, error
 
 
 def _require_valid_selection(options: ExportOptions, recipients: list[str], *, is_for_all: bool) -> None:
@@ -260,7 +287,7 @@ def _require_only_job_options(options: ExportOptions, bundle: Path | None) -> No
         raise ConfigError(
             f"With --recipient or --all, each feed's settings come from comity/{RECIPIENTS_FILE}. Remove ASSET and all"
             " options except --date, --sequence, --missing, --max-shrink, --confirm-erasures, --dry-run, --yes, --wait,"
-            " --accept-types, --credential, --ticket, --home, and --json."
+            " --accept-types, --credential, --ticket, --home, --verbose, and --json."
         )
 
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Annotated, Final
 
+import typer
+
 from comity.node.cli.terminal.options import (
     declare_argument,
     declare_flag,
@@ -26,7 +28,7 @@ _LAYOUT_HELP: Final = (
 )
 _COLUMN_HELP: Final = "A column of the file, and its name in the header. Pass it for every column, in order."
 _BUNDLE_HELP: Final = "Write a bundle for the recipient. It reveals your policy and upstream asset names."
-_WAIT_HELP: Final = "Maximum time to wait for an approval or a quorum."
+_WAIT_HELP: Final = "Maximum time to wait for an approval, or for partners to respond."
 _LIST_HELP: Final = (
     "Import a filter list, such as opt-outs, before the export. SOURCE is a file, or a table in the --from database."
     " Can be repeated."
@@ -85,7 +87,14 @@ Columns = Annotated[list[str] | None, declare_option("COLUMN[=NAME]", _COLUMN_HE
 Separator = Annotated[str, declare_option("CHAR", "A CSV source's delimiter. Detected by default.")]
 Encoding = Annotated[str, declare_option("NAME", "A CSV source's encoding, if it is not UTF-8.")]
 Header = Annotated[
-    int, declare_number_option(0, 1_000, "The line number of a CSV source's header. Detected by default.")
+    int,
+    typer.Option(
+        min=0,
+        max=1_000,
+        metavar="LINE",
+        show_default=False,
+        help="The line number of a CSV source's header. Detected by default.",
+    ),
 ]
 Decimal = Annotated[str, declare_option("CHAR", "A CSV source's decimal separator. Detected by default.")]
 Units = Annotated[

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from comity.libraries.phrases import format_count
 from comity.node.cli.terminal.formatting import shorten_id
+from comity.node.cli.terminal.invocation import get_running_command
 from comity.node.cli.terminal.progress import ProgressLine, show_progress
 
 if TYPE_CHECKING:
@@ -31,10 +32,16 @@ def show_export_progress(*, as_json: bool) -> Generator[ProgressLine]:
 
 @contextmanager
 def _print_warnings_above(progress: ProgressLine) -> Generator[None]:
-    """Print each of the steps' warnings once, without disturbing the progress line."""
+    """Print each of the steps' warnings once, without disturbing the progress line.
+
+    A message that only says that the policy was applied needs `--verbose`.
+    """
     printed: set[str] = set()
+    is_brief = get_running_command().is_brief
 
     def print_instead(record: logging.LogRecord) -> bool:
+        if is_brief and getattr(record, "is_routine", False):
+            return False
         if (text := record.getMessage()) not in printed:
             printed.add(text)
             progress.print_above(text)

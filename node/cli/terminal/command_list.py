@@ -6,23 +6,21 @@ from collections.abc import Collection
 from typing import Final
 
 GROUPS: Final = {
-    "Common commands": {
+    "Set up": {
         "init": "Set up your organization's node and initial policy.",
         "node": "Start, stop, check, back up, and restore a node.",
         "policy": "Write, test, and publish policies.",
+    },
+    "Export data": {
         "export": "Send a table to a recipient as a file, with policy applied.",
+        "verify": "Verify a received file, a bundle, or a report offline.",
+    },
+    "Run pipelines": {
+        "dbt": "Run dbt with your policy enforced.",
         "audit-mode": "See what a policy would change without enforcing it.",
         "why": "Explain what happened to a run, asset, or column.",
         "waiting": "List waiting steps and what they are waiting for.",
         "approve": "Approve or decline a waiting step.",
-        "lineage": "Show an asset's lineage, or export it for verification.",
-        "audit": "Generate a verifiable report from the audit log.",
-        "verify": "Verify a bundle or an audit report offline.",
-        "coalition": "Create, join, change, or leave a coalition.",
-        "page": "Print a login link for the node's web UI.",
-    },
-    "Run pipelines": {
-        "dbt": "Run dbt with your policy enforced.",
         "exec": "Run any command as a governed step.",
         "adopt": "Add existing data to the lineage.",
         "inspect": "Check stored data against its records.",
@@ -39,6 +37,7 @@ GROUPS: Final = {
         "evidence": "Verify attestation from a TPM or confidential machine.",
     },
     "Work with partners": {
+        "coalition": "Invite or join partners, and manage your shared setup.",
         "share": "Share a table with partners through your node.",
         "pool": "Run a query at all sites and pool the results.",
         "offer": "Make a table available for partners' pooled queries.",
@@ -56,6 +55,8 @@ GROUPS: Final = {
         "mcp": "Run an MCP server that lets an agent query governed data.",
     },
     "Audit": {
+        "lineage": "Show an asset's lineage, or export it for verification.",
+        "audit": "Generate a verifiable report from the audit log.",
         "uses": "Show who used a table and for what purpose.",
         "withheld": "Show the rows that policies filtered out of your tables.",
         "decision": "List past decisions and show their votes.",
@@ -65,6 +66,7 @@ GROUPS: Final = {
         "record": "Show and submit signed records.",
     },
     "Operate": {
+        "page": "Print a login link for the node's web UI.",
         "config": "Validate a node's configuration.",
         "worker": "Manage node access tokens for other hosts and users.",
     },
@@ -73,7 +75,10 @@ GROUPS: Final = {
 manual list commands in this order.
 """
 
-COMMON_COMMANDS: Final = GROUPS["Common commands"]
+COMMON_COMMANDS: Final = frozenset(
+    {"init", "node", "policy", "export", "verify", "dbt", "audit-mode", "why"}
+    | {"waiting", "approve", "coalition", "share", "lineage", "audit"}
+)
 """The commands that `comity --help` shows."""
 
 _SYNONYMS: Final = {

@@ -16,7 +16,7 @@ from typer.core import TyperGroup
 from comity.node.cli.terminal import invocation
 from comity.node.cli.terminal.command_list import COMMON_COMMANDS, GROUPS, suggest_commands
 from comity.node.cli.terminal.errors import EXIT_STATUS_HELP, NEGATIVE, OK, USAGE, exit_with_error
-from comity.node.cli.terminal.options import CommonOptions, ListOptions, SigningOptions
+from comity.node.cli.terminal.options import CommonOptions, ListOptions, SigningOptions, VerboseOption
 from comity.node.cli.terminal.output import print_json
 from comity.node.messages.commands import INSTALL_NODE_COMMAND
 from comity.node.messages.escaping import escape_invisible
@@ -51,6 +51,7 @@ def register_command[**P](
     per_coalition: bool = False,
     option_help: Mapping[str, str] | None = None,
     forwards_arguments: bool = False,
+    has_details: bool = False,
 ) -> Callable[[Callable[P, None]], Callable[P, None]]:
     """Return a decorator that registers a CLI command in `group`.
 
@@ -63,12 +64,15 @@ def register_command[**P](
             one. This is never done with `--json`.
         option_help: command-specific help text for the options that commands share, by field name, such as `coalition`.
         forwards_arguments: whether unknown options, and everything after the first argument, are for another program.
+        has_details: whether to add `--verbose`, without which `Console.print_details` prints nothing.
     """
     examples_text = "\n\n".join(f"[cyan]{line}[/cyan]" for line in examples)
 
     def decorate(function: Callable[P, None]) -> Callable[P, None]:
         run = _wrap_command(
-            _wrap_for_each_coalition(function) if per_coalition else function, option_help or {}
+            _wrap_for_each_coalition(function) if per_coalition else function,
+            option_help or {},
+            has_details=has_details,
         )
         epilog = f"[bold]Examples[/bold]\n\n{examples_text}\n\n{statuses}"
         settings = (
@@ -103,6 +107,9 @@ _SHARED_OPTIONS: Final = {
     for options in (CommonOptions, SigningOptions, ListOptions)
 }
 """The classes allowed for a command's `at` parameter, each with its options, keyed by class name."""
+_VERBOSE_PARAMETER: Final = inspect.Parameter(
+    "verbose", inspect.Parameter.KEYWORD_ONLY, default=False, annotation=VerboseOption
+)
 _USAGE_ERROR: Any = typer.BadParameter.__mro__[1]
 """The exception class for usage errors. It is looked up indirectly because its module depends on the Typer version."""
 
@@ -262,7 +269,9 @@ def _require_directory_on_worker(at: CommonOptions | None) -> None:
         at.load_signing_context().require_node_directory()
 
 
-def _wrap_command[**P](command: Callable[P, None], option_help: Mapping[str, str]) -> Callable[P, None]:
+def _wrap_command[**P](
+    command: Callable[P, None], option_help: Mapping[str, str], *, has_details: bool
+) -> Callable[P, None]:
     """Wrap a command function to add the shared CLI options, and to report errors with an exit status.
 
     The function receives the shared options, such as `--json`, as a single object in its `at` parameter.
@@ -275,6 +284,8 @@ def _wrap_command[**P](command: Callable[P, None], option_help: Mapping[str, str
     @functools.wraps(function)
     def run_command(**kwargs: Any) -> None:
         as_json = bool(kwargs.get("as_json"))
+        is_verbose = kwargs.pop(_VERBOSE_PARAMETER.name, False)
+        invocation.get_running_command().is_brief = has_details and not (is_verbose or as_json)
         if options_class is not None:
             kwargs["at"] = options_class(**{name: kwargs.pop(name) for name in options})
         try:
@@ -303,9 +314,11 @@ def _wrap_command[**P](command: Callable[P, None], option_help: Mapping[str, str
             )
 
     wrapper: Any = run_command
-    if options_class is not None:
+    if options_class is not None or has_details:
         declared = inspect.signature(function, eval_str=True).parameters.values()
         parameters = [*(option for option in declared if option.name != "at"), *options.values()]
+        if has_details:
+            parameters.append(_VERBOSE_PARAMETER)
         wrapper.__signature__ = inspect.Signature(parameters)
         wrapper.__annotations__ = {option.name: option.annotation for option in parameters}
     # Unwrap the paragraphs so that help is wrapped to the terminal width instead of at the source's line breaks.

@@ -52,6 +52,7 @@ class RunningCommand:
         home: the node directory that the command uses, once it has been resolved.
         remote: the node that the command queries with a read-only token, if any. `home` is then on that node's machine.
         warned: the unavailable coalitions that the user has already been warned about.
+        is_brief: whether the command prints text and has a `--verbose` option, which the user didn't pass.
     """
 
     names: frozenset[str] = frozenset()
@@ -59,6 +60,7 @@ class RunningCommand:
     is_local: bool = False
     remote: RemoteNode | None = None
     warned: set[str] = field(default_factory=set[str])
+    is_brief: bool = False
 
     @property
     def is_read_only(self) -> bool:

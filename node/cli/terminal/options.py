@@ -44,6 +44,7 @@ def declare_argument(metavar: str, text: str) -> Any:
 
 
 JsonOption = Annotated[bool, declare_flag("--json", "Print the output as JSON.")]
+VerboseOption = Annotated[bool, declare_flag("--verbose", "Also print details and explanations.")]
 HomeOption = Annotated[
     Path | None,
     declare_option(

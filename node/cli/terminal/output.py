@@ -29,6 +29,7 @@ class Console:
 
     def __init__(self) -> None:
         self.width = shutil.get_terminal_size().columns if sys.stdout.isatty() else NON_TERMINAL_WIDTH
+        self.is_brief = invocation.get_running_command().is_brief
 
     def print(self, *lines: str) -> None:
         """Print `lines`, or a blank line if there are none. Exit with status 1 if the output pipe has been closed."""
@@ -40,6 +41,19 @@ class Console:
             # Redirect stdout, because Python would otherwise try to flush it again at exit.
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
             sys.exit(1)
+
+    def print_details(self, *lines: str) -> None:
+        """Print `lines` only with `--verbose`, or if the running command has no such option.
+
+        Never use this for a warning that could prevent a leak or a loss of data.
+        """
+        if not self.is_brief:
+            self.print(*lines)
+
+
+def is_terminal() -> bool:
+    """Check whether a person both types the command's input and sees its output."""
+    return sys.stdin.isatty() and sys.stdout.isatty()
 
 
 def print_output(value: Json, as_json: bool, print_text: Callable[[Console], None]) -> None:  # noqa: FBT001  the value of --json

@@ -39,12 +39,14 @@ def test_help_lists_common_commands_first_and_one_per_line(monkeypatch: pytest.M
     monkeypatch.setattr(rich_utils, "MAX_WIDTH", 80)
     short_help = run_comity("--help").output
     full_help = run_comity("--help-all").output
-    listed = full_help[full_help.index("╭─ Common commands") :]
+    listed = full_help[full_help.index("╭─ Set up") :]
     assert re.findall(r"^╭─ (.*?) ─", full_help, re.MULTILINE) == ["Options", *GROUPS]
     assert re.findall(r"^│ (\S*) +(.*?) *│$", listed, re.MULTILINE) == [
         item for group in GROUPS.values() for item in group.items()
     ]
-    assert len(GROUPS["Common commands"]) < len(re.findall(r"^│ \S", short_help, re.MULTILINE)) <= 16
+    common = re.findall(r"^│ (\w\S*)", short_help, re.MULTILINE)
+    assert {"init", "export", "verify", "dbt", "share"} <= set(common)
+    assert len(common) <= 14
     assert "docs/quickstart.md" in listed.rpartition("╯")[2]
 
 

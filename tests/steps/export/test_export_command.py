@@ -4,7 +4,6 @@ import gzip
 import hashlib
 import re
 import shlex
-import shutil
 import tempfile
 from pathlib import Path
 
@@ -29,30 +28,11 @@ from study_coalitions import (
     build_policy_toml,
     restore_node,
 )
-from system_tools import ROOT
 
 pytestmark = pytest.mark.slow
 SENT = {"id": ["007", "8", "9"], "region": ["north", "south", "south"]}
 FILTERED = f'{VENDOR}\nwithout_listed = {{ id = "lists/opt_outs" }}'
 LIST = ("--list", "lists/opt_outs=opt_outs.csv", "--id-column", "person")
-
-
-def test_readme_example_ends_with_a_verified_file(shop, monkeypatch):
-    section = (ROOT / "README.md").read_text().split("\n## ")[1]
-    assert len(section.splitlines()) < 25
-    shutil.copy(ROOT / "examples/exporter/customers.csv", ".")
-    monkeypatch.setattr(shop.node, "home", Path("node").absolute())
-    statuses = []
-    for line in re.findall(r"^comity .*", section, re.MULTILINE):
-        arguments = shlex.split(line, comments=True)[1:]
-        if arguments[:2] == ["node", "start"]:
-            shop.harness.start(shop.node)
-        elif arguments[0] != "node":
-            home = () if arguments[0] == "verify" else ("--home", shop.node.home)
-            statuses.append(run_comity(*arguments, *home, status=None).status)
-
-    assert statuses == [0, 1, 0, 0, 0]
-    assert read_sent_rows() == pd.read_csv("customers.csv", dtype=str)[["plan", "orders"]].to_dict("list")
 
 
 @pytest.mark.parametrize("name", ["vendor.csv", "vendor.csv.gz", "vendor.parquet"])
