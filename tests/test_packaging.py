@@ -218,7 +218,7 @@ shutil.copy(os.environ["COMITY_INPUT_EXPORT"], os.environ["COMITY_OUTPUT_AGAIN"]
 
 
 def test_python_example_runs_without_dagster_on_local_and_production_nodes(terminal: Terminal) -> None:
-    example = (ROOT / "docs/python.md").read_text().partition("## How a step runs")[0]
+    example = (ROOT / "docs/python.md").read_text().partition("## Airflow and Prefect")[0]
     for step in iter_page_steps(example):
         if isinstance(step, DocumentedFile):
             (terminal.folder / step.name).write_text(step.text)

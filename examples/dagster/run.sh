@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Keep PII out of a Dagster export, then verify the export's lineage. docs/quickstart.md explains each step.
+# Keep PII out of a Dagster export, then verify the export's lineage. docs/dagster.md explains each step.
 source "$(dirname "$0")/../common.sh"
 
 export DAGSTER_HOME=$PWD/dagster

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Build a dbt model with its PII masked or dropped, without changing its SQL. docs/dbt.md explains each step.
+# Build a dbt model with its PII masked or dropped, without changing its SQL. docs/dagster-reference.md explains each step.
 source "$(dirname "$0")/../common.sh"
 
 export DAGSTER_HOME=$PWD/dagster

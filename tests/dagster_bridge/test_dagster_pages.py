@@ -15,11 +15,19 @@ from example_project import read_example_definitions
 pytestmark = pytest.mark.slow
 
 DOCS = Path(__file__).parents[2] / "docs"
-PAGES = ("dagster.md", "dagster-reference.md", "stores.md")
+SECTIONS = (
+    ("dagster.md", "## Add Comity to your own project", "## Step outcomes"),
+    ("dagster-reference.md", "# Dagster reference", "## Launch gate"),
+    ("stores-reference.md", "## Your own IO managers", "## Steps in Python"),
+)
+"""Each page, and the headings between which its code extends the example project."""
 
 
 def test_documented_assets_run_in_example_project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    pages = "".join((DOCS / name).read_text(encoding="utf-8") for name in PAGES)
+    pages = ""
+    for name, start, end in SECTIONS:
+        page = (DOCS / name).read_text(encoding="utf-8")
+        pages += page[page.index(start) : page.index(end)]
     blocks = re.findall(r"```python\n(.*?)```", pages, re.DOTALL)
     all_assets = "defs = govern(dg.Definitions(assets=[patients, long_stays, letters, days], jobs=[billing]))"
     # The DuckDB IO manager has its test beside the others of that store.

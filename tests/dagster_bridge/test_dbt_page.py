@@ -1,6 +1,8 @@
-"""Tests `docs/dbt.md` by running its commands as written, with real programs, to govern an existing dbt project."""
+"""Tests the manual's dbt walkthroughs by running their commands as written, with real programs."""
 
 import os
+import re
+import shutil
 import signal
 import subprocess
 from itertools import starmap
@@ -20,7 +22,11 @@ from transcripts import DocumentedCommand, DocumentedFile, iter_page_steps
 
 pytestmark = pytest.mark.slow
 
-PAGE = Path(__file__).parents[2] / "docs" / "dbt.md"
+ROOT = Path(__file__).parents[2]
+REFERENCE = (ROOT / "docs/dagster-reference.md").read_text()
+UNDER_DAGSTER = REFERENCE[
+    REFERENCE.index("## dbt under Dagster") : REFERENCE.index("### The first-run checklist")
+]
 LISTENING = "clinic.example --listen 127.0.0.1:0"
 """The node of a test listens on any free port, also if other tests make nodes at the same time."""
 PROJECT = {
@@ -50,6 +56,26 @@ def capture_run_screenshot(port: int, file: Path) -> None:
         browser.close()
 
 
+def test_dbt_guide_masks_the_example_export(temp_dir: Path) -> None:
+    walkthrough = (ROOT / "docs/dbt.md").read_text().partition("## First-run checklist")[0]
+    (rules,) = re.findall(r"^keep = .*\nmask = .*\n", walkthrough, re.MULTILINE)
+    pattern = 'pattern = "*/repeat_buyers"\n'
+    policy = temp_dir / "comity/policy.toml"
+    shutil.copytree(ROOT / "examples/dbt-command", temp_dir, dirs_exist_ok=True)
+    terminal = QuickTerminal(temp_dir)
+    try:
+        for step in iter_page_steps(walkthrough):
+            if step.command.startswith("comity policy publish"):
+                policy.write_text(policy.read_text().replace(pattern, pattern + rules))
+            command = step.command.replace("comity init ", "comity init --listen 127.0.0.1:0 ")
+            step.assert_output_matches(terminal.type(command))
+    finally:
+        terminal.close()
+    with duckdb.connect(temp_dir / "shop.duckdb", read_only=True) as database:
+        rows = database.sql("from repeat_buyers order by id").fetchall()
+    assert rows == [(1, "hidden", "north", 4), (3, "hidden", "south", 7)]
+
+
 def test_dbt_walkthrough_governs_existing_project(temp_dir: Path) -> None:
     (webserver_port,) = find_free_ports(1)
     (temp_dir / "dagster").mkdir()
@@ -57,7 +83,7 @@ def test_dbt_walkthrough_governs_existing_project(temp_dir: Path) -> None:
     terminal.exported.append(f"export HTTPS_PROXY={UNREACHABLE_PROXY} DAGSTER_HOME={temp_dir}/dagster")
     outputs: list[str] = []
     try:
-        for step in (*starmap(DocumentedFile, PROJECT.items()), *iter_page_steps(PAGE.read_text())):
+        for step in (*starmap(DocumentedFile, PROJECT.items()), *iter_page_steps(UNDER_DAGSTER)):
             if isinstance(step, DocumentedFile):
                 path = temp_dir / step.name
                 path.parent.mkdir(parents=True, exist_ok=True)
@@ -66,7 +92,7 @@ def test_dbt_walkthrough_governs_existing_project(temp_dir: Path) -> None:
             outputs.append(terminal.type(step.command.replace("clinic.example", LISTENING)))
             step.assert_output_matches(outputs[-1])
             if step.command == "comity node start --detach":
-                apply_documented_entry(PAGE.read_text(), temp_dir / "comity/policy.toml")
+                apply_documented_entry(UNDER_DAGSTER, temp_dir / "comity/policy.toml")
             if step.command == "comity policy publish --yes":
                 publish_rule(terminal.type, temp_dir, NO_CONTACTS)
         if "COMITY_PICTURES" in os.environ:

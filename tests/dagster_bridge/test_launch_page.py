@@ -34,8 +34,7 @@ def test_launch_walkthrough_starts_run_through_gate(temp_dir: Path) -> None:
     try:
         for command in BEFORE:
             terminal.type(command)
-        # The program has its test in `test_orchestrator_http.py`.
-        for step in iter_page_steps(PAGE.partition("## Launch from a program")[0]):
+        for step in iter_page_steps(PAGE):
             if isinstance(step, DocumentedFile):
                 (temp_dir / step.name).write_text(step.text)
                 continue

@@ -25,7 +25,7 @@ from comity.steps.enforcement.checking import require_within_permit, wrap_arrow_
 from comity.steps.enforcement.restriction import restrict_table
 from comity.steps.tables.data_frames import convert_to_kind, get_default_table_kind
 from comity.steps.tables.formats import UnwritableError
-from example_project import QUICKSTART, apply_documented_entry
+from example_project import apply_documented_entry, read_walkthrough
 from memory_coalition import build_policy_body
 from quick_terminal import QuickTerminal
 from transcripts import DocumentedFile, iter_page_steps
@@ -134,7 +134,7 @@ def test_policy_setting_compiles_to_documented_obligation(line: str, tmp_path: P
 def test_first_example_masks_the_export_under_the_quickstarts_closed_policy(temp_dir: Path) -> None:
     terminal = QuickTerminal(temp_dir)
     try:
-        for step in iter_page_steps(QUICKSTART.read_text()):
+        for step in iter_page_steps(read_walkthrough()):
             if isinstance(step, DocumentedFile):
                 (temp_dir / step.name).write_text(step.text)
                 continue

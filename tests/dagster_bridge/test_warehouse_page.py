@@ -22,7 +22,7 @@ print(connection.sql("from partner_export").columns)
 def test_warehouse_walkthrough_runs_as_documented(temp_dir):
     terminal = QuickTerminal(temp_dir)
     try:
-        for step in iter_page_steps(PAGE.partition("### Table names and connections")[0]):
+        for step in iter_page_steps(PAGE.partition("## Write the table yourself")[0]):
             if isinstance(step, DocumentedFile):
                 (temp_dir / step.name).write_text(step.text)
             else:
@@ -30,7 +30,7 @@ def test_warehouse_walkthrough_runs_as_documented(temp_dir):
                 step.assert_output_matches(terminal.type(command))
                 if command == "comity node start --detach":
                     add_column_allowlist(PAGE, temp_dir / "comity/policy.toml")
-        block = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)[-1]
+        block = re.findall(r"```python\n(.*?)```", PAGE.partition("## Without Dagster")[2], re.DOTALL)[0]
         (temp_dir / "script.py").write_text(SCRIPT.format(block=block))
         assert "['days']" in terminal.type("python script.py")
     finally:

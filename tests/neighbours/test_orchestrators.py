@@ -1,4 +1,4 @@
-"""Tests the recipes in `docs/python.md` and `docs/dbt-command.md` with a real Airflow scheduler and Prefect server."""
+"""Tests the recipes in `docs/python.md` and `docs/dbt.md` with a real Airflow scheduler and Prefect server."""
 
 import contextlib
 import fcntl
@@ -241,7 +241,7 @@ def test_airflow_task_masks_an_export_and_fails_for_a_refused_model_without_dags
     assert not (programs / "dagster").exists()
     project = shutil.copytree(ROOT / "examples/dbt-command", tmp_path / "shop")
     (project / "models/refused.sql").write_text("select * from {{ ref('customers') }}")
-    recipe = (ROOT / "docs/dbt-command.md").read_text().split("```python")[1].split("```")[0]
+    recipe = (ROOT / "docs/dbt.md").read_text().split("```python")[1].split("```")[0]
     recipe = textwrap.indent(recipe.replace("/opt/dbt/shop", str(project)), "    ")
     (tmp_path / "dags").mkdir()
     (tmp_path / "dags/shop.py").write_text(DBT_DAG.format(recipe=recipe, path=f"{programs}:{os.defpath}"))

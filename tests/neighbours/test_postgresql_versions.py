@@ -11,7 +11,7 @@ from third_party_environments import ROOT, install_conda_environment
 
 VERSIONS = re.findall(
     r"oldest tested PostgreSQL version is (\d+), and the newest is (\d+)",
-    (ROOT / "docs/warehouses.md").read_text(),
+    (ROOT / "docs/sql-reference.md").read_text(),
 )[0]
 TESTS = (
     "tests/steps/engines",

@@ -1,4 +1,4 @@
-"""The example project from docs/quickstart.md, which the tests of other manual pages use as a starting point."""
+"""The example project from docs/dagster.md, which the tests of other manual pages use as a starting point."""
 
 from __future__ import annotations
 
@@ -7,8 +7,13 @@ from pathlib import Path
 
 from transcripts import DocumentedFile, iter_page_steps
 
-QUICKSTART = Path(__file__).parents[2] / "docs" / "quickstart.md"
+DAGSTER_GUIDE = Path(__file__).parents[2] / "docs" / "dagster.md"
 GOVERN_SNIPPET = "from comity.dagster_bridge import govern\n\ndefs = govern(defs)\n"
+
+
+def read_walkthrough() -> str:
+    """Return the part of the Dagster guide that builds and runs the example project."""
+    return DAGSTER_GUIDE.read_text(encoding="utf-8").partition("## Add Comity to your own project")[0]
 
 
 def add_column_allowlist(page: str, policy: Path) -> None:
@@ -27,8 +32,8 @@ def apply_documented_entry(page: str, policy: Path) -> None:
 
 
 def read_example_definitions(*, governed: bool = True) -> str:
-    """Return the source of the quickstart's `definitions.py`, with the `govern` call if `governed` is true."""
-    steps = iter_page_steps(QUICKSTART.read_text(encoding="utf-8"))
+    """Return the source of the guide's `definitions.py`, with the `govern` call if `governed` is true."""
+    steps = iter_page_steps(read_walkthrough())
     text = next(
         step.text for step in steps if isinstance(step, DocumentedFile) and step.name == "definitions.py"
     )

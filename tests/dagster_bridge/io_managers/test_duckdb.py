@@ -348,7 +348,7 @@ def test_database_error_does_not_leak_values(database: StudyDatabase, tmp_path: 
 def test_io_manager_example_in_docs_runs(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    page = (Path(__file__).parents[3] / "docs/stores.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[3] / "docs/stores-reference.md").read_text(encoding="utf-8")
     section = page.partition("\n## Comity's IO managers\n")[2]
     code = read_example_definitions(governed=False) + section.partition("```python\n")[2].partition("```")[0]
     monkeypatch.chdir(tmp_path)

@@ -29,7 +29,7 @@ from proxies import serve_in_thread
 
 Responder = Callable[[dict[str, Any]], tuple[int, bytes]]
 
-PAGE = Path(__file__).parents[3] / "docs" / "launch.md"
+PAGE = Path(__file__).parents[3] / "docs" / "dagster-reference.md"
 LOCATION = JobLocation("north", "__repository__", "study")
 
 

@@ -1,4 +1,4 @@
-"""Tests the intent files, script, and commands in `docs/exec.md` against a real node."""
+"""Tests the intent files, script, and commands that the manual shows for `comity exec` against a real node."""
 
 from __future__ import annotations
 
@@ -31,8 +31,12 @@ from transcripts import DocumentedCommand, iter_page_steps
 
 pytestmark = pytest.mark.xdist_group("exec")
 
-PAGE = Path(__file__).resolve().parents[3] / "docs/exec.md"
-TEXT = PAGE.read_text(encoding="utf-8")
+PAGE = Path(__file__).resolve().parents[3] / "docs/python.md"
+REFERENCE = PAGE.with_name("stores-reference.md").read_text(encoding="utf-8")
+TEXT = (
+    PAGE.read_text(encoding="utf-8").partition("## Run any command")[2]
+    + REFERENCE[REFERENCE.index("## Commands under comity exec") : REFERENCE.index("## Column types")]
+)
 
 
 FILES = dict(re.findall(r"[Aa]s `([^`]+)`:\n\n```(?:toml|sh)\n(.*?)^```", TEXT, re.MULTILINE | re.DOTALL))

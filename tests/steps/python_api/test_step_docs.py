@@ -1,6 +1,7 @@
-"""Tests the examples in `docs/python.md`, under the policy that Comity proposes on that page."""
+"""Tests the examples in `docs/python.md` and its reference, under the policy that Comity proposes in the guide."""
 
 import re
+from pathlib import Path
 from types import SimpleNamespace
 
 import pandas as pd
@@ -12,7 +13,12 @@ from script_clinic import list_code_blocks, run_documented_clinic
 
 @pytest.mark.slow
 def test_documented_examples_run_as_written(capsys, monkeypatch, tmp_path):
-    script, storage_example, errors, *tasks = list_code_blocks("python")
+    script, *tasks = list_code_blocks("python")
+    reference = (Path(__file__).parents[3] / "docs/stores-reference.md").read_text()
+    section = reference[
+        reference.index("## Steps in Python") : reference.index("## Commands under comity exec")
+    ]
+    storage_example, errors = re.findall(r"```python\n(.*?)```", section, re.DOTALL)
     monkeypatch.chdir(tmp_path)
     namespace = {}
     with run_documented_clinic() as node:

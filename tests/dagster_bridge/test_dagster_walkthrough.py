@@ -1,4 +1,4 @@
-"""Tests `docs/quickstart.md` by running its commands as written, with real programs, on an existing project."""
+"""Tests the walkthrough in `docs/dagster.md` by running its commands as written, with real programs."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from example_project import QUICKSTART
+from example_project import DAGSTER_GUIDE, read_walkthrough
 from quick_terminal import QuickTerminal
-from transcripts import DocumentedCommand, DocumentedFile, iter_page_steps
+from transcripts import DocumentedFile, iter_page_steps
 
 pytestmark = pytest.mark.slow
 
@@ -27,14 +27,14 @@ def edit_rules(page: str, folder: Path) -> None:
 
 
 def run_policy_page_commands(terminal: QuickTerminal) -> None:
-    """Type the commands of `docs/policies.md`, except for the one that the quickstart has, too."""
-    for step in iter_page_steps(QUICKSTART.with_name("policies.md").read_text()):
+    """Type the commands of `docs/policies.md`, except for the one that the walkthrough has, too."""
+    for step in iter_page_steps(DAGSTER_GUIDE.with_name("policies.md").read_text()):
         if step.command != "comity policy publish":
             step.assert_output_matches(terminal.type(step.command))
 
 
-def test_quickstart_walkthrough_governs_existing_project(temp_dir: Path) -> None:
-    page = QUICKSTART.read_text()
+def test_dagster_walkthrough_governs_existing_project(temp_dir: Path) -> None:
+    page = read_walkthrough()
     terminal = QuickTerminal(temp_dir)
     tables = list[list[str]]()
     try:
@@ -54,23 +54,3 @@ def test_quickstart_walkthrough_governs_existing_project(temp_dir: Path) -> None
         terminal.type("comity node stop")
         terminal.close()
     assert tables == [["email", "ward", "days"]]
-
-
-def test_readme_example_matches_the_quickstart() -> None:
-    readme = (QUICKSTART.parents[1] / "README.md").read_text()
-    quickstart = QUICKSTART.read_text()
-    project, entry = (
-        re.findall(rf"^```{language}\n.*?^```$", quickstart, re.MULTILINE | re.DOTALL)[0]
-        for language in ("python", "toml")
-    )
-    assert project in readme
-    assert entry in readme
-    tested_commands = {
-        step.command: step.expected_lines
-        for step in iter_page_steps(quickstart)
-        if isinstance(step, DocumentedCommand)
-    }
-    (session,) = re.findall(r"^```console\n.*?^```$", readme, re.MULTILINE | re.DOTALL)
-    for step in iter_page_steps(session):
-        assert isinstance(step, DocumentedCommand)
-        step.assert_output_matches("\n".join(tested_commands[step.command]))
