@@ -30,7 +30,7 @@ VARIABLES: Final = (
     "COMITY_WAIT_S",
 )
 """The environment variables that a wrapper script sets to run a command as an organization."""
-JOIN_GUIDE: Final = Path(__file__).parents[2] / "docs/join.md"
+JOIN_GUIDE: Final = Path(__file__).parents[2] / "docs/coalition-reference.md"
 DEFINITIONS: Final = "project/definitions.py"
 RESTART_SIGNAL: Final = signal.SIGUSR1
 
@@ -157,7 +157,10 @@ def _list_experiment_commands(stage: DemoState, within: Path) -> list[tuple[str,
         ),
         ("Materialize `enrolment` again. This time it succeeds", make),
         (
-            f"Once all nodes are back, add a fourth organization to '{STUDY}' by following this guide",
+            (
+                f"Once all nodes are back, add a fourth organization to '{STUDY}' by following the section"
+                " 'Join a coalition with files'"
+            ),
             f"less {JOIN_GUIDE}",
         ),
         (

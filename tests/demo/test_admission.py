@@ -1,4 +1,4 @@
-"""Tests that a fourth organization can join the running demo by following `docs/join.md`."""
+"""Tests that a fourth organization can join the running demo by following `docs/coalition-reference.md`."""
 
 from __future__ import annotations
 

@@ -100,7 +100,7 @@ def has_the_person(server, name):
 
 def test_documented_example_delivers_table_to_partner(server, study, monkeypatch, tmp_path_factory):
     create_bucket(server, "study")
-    code = re.findall(r"```python\n(.*?)```", (ROOT / "docs/share-data.md").read_text(), re.DOTALL)[-1]
+    code = re.findall(r"```python\n(.*?)```", (ROOT / "docs/sharing-reference.md").read_text(), re.DOTALL)[-1]
     assert "https://s3.clinic.example" in code
     monkeypatch.setenv("STUDY_KEY", "nobody")
     monkeypatch.setenv("STUDY_SECRET", SECRET)
@@ -184,7 +184,7 @@ def test_documented_s3_permissions_are_sufficient_for_deletion(server, study):
     withdraw(study, MARKER)
     (problem,), signed = sweep(study, shared)
     assert ("Access Denied" in problem, signed) == (True, 0)
-    allow(*re.findall(r"`(s3:\w+)`", (ROOT / "docs/share-data.md").read_text()))
+    allow(*re.findall(r"`(s3:\w+)`", (ROOT / "docs/sharing-reference.md").read_text()))
     assert (sweep(study, shared), read_all_object_versions(server, "rights")) == (([], 1), [])
 
 

@@ -1,10 +1,11 @@
-"""Tests the walkthrough in `docs/share-data.md` with real nodes, starting from two empty node directories."""
+"""Tests the walkthrough in `docs/invite.md` and `docs/share-data.md`, starting from two empty node directories."""
 
 from __future__ import annotations
 
 import json
 import re
 import shlex
+import shutil
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -17,25 +18,22 @@ import pytest
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity_process import DEVNULL, PIPE, ComityProcess
 from in_process_nodes import build_clean_environment, create_short_temp_dir, read_node_card
+from manual_sections import read_section
 from ports import find_free_ports
-from transcripts import _parse_console_block
+from transcripts import _parse_console_block, iter_page_steps
 
 pytestmark = pytest.mark.slow
 
-PAGE = (Path(__file__).parents[2] / "docs/share-data.md").read_text()
-EXPORT = """\
-import pandas as pd
-import comity
-
-with comity.step(outputs=["partner_export"]) as step:
-    step.write("partner_export", pd.DataFrame({"name": ["Ada", "Bo"], "ward": ["n", "n"], "days": [3, 8]}))
-"""
+ROOT = Path(__file__).parents[2]
+INVITATION = read_section("invite.md", "Create a coalition with one partner")
+PAGE = (ROOT / "docs/share-data.md").read_text()
 
 
 @pytest.mark.filterwarnings("ignore::dagster.BetaWarning")
 def test_nine_documented_commands_lead_to_verified_read(monkeypatch):
-    invite, join, share = _parse_console_block(re.search(r"```console\n(.*?)```", PAGE, re.DOTALL)[1])
-    dagster_code, script_code = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)[:2]
+    *_, invite, join = iter_page_steps(INVITATION)
+    share, _ = _parse_console_block(re.search(r"```console\n(.*?)```", PAGE, re.DOTALL)[1])
+    export_code, script_code, dagster_code = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
     typed = []
     with create_short_temp_dir() as directory, ExitStack() as stack:
 
@@ -92,12 +90,13 @@ def test_nine_documented_commands_lead_to_verified_read(monkeypatch):
         )
         wait_for_output(invite_process)
         share.assert_output_matches(wait_for_output(start(share.who, share.command)))
-        run_script("clinic", EXPORT)
+        shutil.copy(ROOT / "examples/partners/clinic/patients.csv", directory / "clinic")
+        run_script("clinic", export_code)
         run_script("institute", script_code)
         assert len(typed) == 9
         assert pd.read_parquet(directory / "institute/data/survival.parquet").to_dict("list") == {
-            "ward": ["n"],
-            "days": [5.5],
+            "ward": ["north", "south"],
+            "days": [380.5, 12.0],
         }
 
         monkeypatch.chdir(directory / "institute")
@@ -110,4 +109,4 @@ def test_nine_documented_commands_lead_to_verified_read(monkeypatch):
             result = (
                 names["defs"].resolve_implicit_global_asset_job_def().execute_in_process(instance=instance)
             )
-        assert list(result.output_for_node("survival").days) == [5.5]
+        assert list(result.output_for_node("survival").days) == [380.5, 12.0]

@@ -1,4 +1,4 @@
-"""Runs the commands in docs/join.md, so that a test can add `registry.example` to a running coalition."""
+"""Follows "Join a coalition with files" in the manual, to add `registry.example` to a running coalition."""
 
 from __future__ import annotations
 
@@ -10,12 +10,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from manual_sections import read_section
 from ports import find_free_ports
 from terminal import Terminal
 from transcripts import DocumentedCommand, iter_page_steps
 from waiting import PollTimer
 
-GUIDE_PATH = Path(__file__).parents[2] / "docs/join.md"
+GUIDE_PATH = Path(__file__).parents[2] / "docs/coalition-reference.md"
 REGISTRY = "registry.example"
 FINGERPRINT = re.compile(r"Roots fingerprint[^:\n]*: ([0-9a-f]{64})")
 TIMEOUT_S = 60.0
@@ -27,7 +28,7 @@ _POLLED_COMMANDS = ("comity coalition proposals", "comity coalition show --coali
 
 @dataclass
 class JoinWalkthrough:
-    """A run of docs/join.md, with a terminal for each person in the guide.
+    """A run of the guide, with a terminal for each person in the guide.
 
     Every network address in the guide is replaced by a loopback address.
 
@@ -49,8 +50,8 @@ class JoinWalkthrough:
 
     def run_guide(self, *, first_step: bool = True) -> None:
         """Run the whole guide, or stop before its section "Run your first step" if `first_step` is false."""
-        page = GUIDE_PATH.read_text()
-        for step in iter_page_steps(page if first_step else page[: page.index("## 6. Run your first step")]):
+        page = read_section(GUIDE_PATH.name, "Join a coalition with files")
+        for step in iter_page_steps(page if first_step else page[: page.index("### Run your first step")]):
             if not isinstance(step, DocumentedCommand):
                 (self.you.folder / step.name).write_text(self._substitute_placeholders(step.text))
             elif step.command.startswith("comity node init"):

@@ -1,4 +1,4 @@
-"""Tests that the code in `docs/share-data.md` runs as written, with two members' nodes and a local S3 server."""
+"""Tests the bucket example in `docs/sharing-reference.md`, with two members' nodes and a local S3 server."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from s3_server import SECRET, create_bucket, run_s3_server
 
 pytestmark = pytest.mark.slow
 
-PAGE = Path(__file__).parents[3] / "docs" / "share-data.md"
+PAGE = Path(__file__).parents[3] / "docs" / "sharing-reference.md"
 ENDPOINT = "https://s3.clinic.example"
 
 

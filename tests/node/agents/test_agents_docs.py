@@ -18,6 +18,7 @@ from comity.node.client import NodeClient, RoleForbiddenError, read_worker_acces
 from comity.node.client.agent_schemas import TOOLS
 from example_project import read_example_definitions
 from in_process_nodes import create_short_temp_dir
+from manual_sections import read_section
 from organizations import find_free_ports
 from quick_terminal import QuickTerminal
 from system_tools import require_tool, skip_or_fail_in_ci
@@ -87,7 +88,7 @@ def assert_every_tool_works(directory: Path) -> None:
     assert (
         [tool["name"] for tool in output["tools"]]
         == list(TOOLS)
-        == re.findall(r"^\| `(\w+)` \| `", PAGE, re.MULTILINE)[:7]
+        == re.findall(r"^\| `(\w+)` \| `", read_section("people-reference.md", "Agents"), re.MULTILINE)[:7]
     )
     contents = [response["structuredContent"] for response in output["answers"]]
     assert json.loads(documented_result).items() <= contents[0].items()

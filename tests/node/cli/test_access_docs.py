@@ -1,4 +1,4 @@
-"""Tests the commands in `docs/access.md` and `docs/approvals.md` verbatim in a new node directory."""
+"""Tests the commands in `docs/access.md` verbatim in a new node directory."""
 
 from __future__ import annotations
 
@@ -41,8 +41,8 @@ def terminal() -> Iterator[QuickTerminal]:
 
 def test_credentials_are_issued_delegated_and_revoked_as_documented(terminal: QuickTerminal) -> None:
     terminal.type("comity key new officer.pem")
-    pages = (DOCS / "access.md").read_text() + (DOCS / "approvals.md").read_text()
-    steps = [step for step in iter_page_steps(pages) if isinstance(step, DocumentedCommand)]
+    page = (DOCS / "access.md").read_text()
+    steps = [step for step in iter_page_steps(page) if isinstance(step, DocumentedCommand)]
     for step in steps:
         step.assert_output_matches(terminal.type(step.command))
     listed = terminal.type("comity credential list")

@@ -1,4 +1,4 @@
-"""Tests the commands in `docs/change-coalition.md` and `docs/join.md` with real node processes.
+"""Tests the commands in `docs/change-coalition.md` and the guide to joining, with real node processes.
 
 The coalition has four members that are connected over libp2p, and one invitee.
 """
@@ -136,7 +136,7 @@ class DocsScenario:
             self.type(step)
 
     def admit(self) -> None:
-        """Follow docs/join.md. With ballots, three of the four members are enough."""
+        """Join with files. With ballots, three of the four members are enough."""
         mail_dir = self.you.home.parent / "mail"
         mail_dir.mkdir()
         signers = [workstation.terminal for workstation in self.others[:2]]

@@ -1,4 +1,4 @@
-"""Tests the error messages for mistakes in joining a coalition, including those quoted in `docs/join.md`."""
+"""Tests the error messages for mistakes in joining a coalition, including those that the manual quotes."""
 
 from __future__ import annotations
 
@@ -15,8 +15,9 @@ from comity.node.client import NodeClient, NodeNotRunningError
 from comity.node.client.node_errors import NodeStartingError
 from command_line import run_comity
 from in_process_nodes import create_short_temp_dir
+from manual_sections import read_section
 
-PAGE = Path(__file__).parents[3] / "docs/join.md"
+SECTION = read_section("coalition-reference.md", "Join a coalition with files")
 JOIN_GUIDE = Path(__file__).with_name("newcomer.md")
 ROW = re.compile(r"^\| `([^`]+)` \| [^|]+ \|$", re.MULTILINE)
 TEMPLATE = ("--taxonomy", "site/taxonomy.toml", "--policy", "site/policy.toml")
@@ -45,7 +46,7 @@ def temp_dir(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 
 def read_quoted_messages() -> set[str]:
     """What the page quotes: the first column of the table of what can go wrong."""
-    return set(ROW.findall(PAGE.read_text().split("## Troubleshooting")[1]))
+    return set(ROW.findall(SECTION.split("### Troubleshoot joining")[1]))
 
 
 def test_documented_join_errors_match_actual_messages(temp_dir: Path) -> None:

@@ -1,7 +1,4 @@
-"""Tests the instructions in the coalition guides with real nodes, libp2p, and Dagster.
-
-The guides are `docs/coalitions.md`, `docs/join.md`, and `docs/recognition.md`.
-"""
+"""Tests the procedures in `docs/coalition-reference.md` with real nodes, libp2p, and Dagster."""
 
 from __future__ import annotations
 
@@ -17,6 +14,7 @@ from comity.node.client import NodeClient
 from example_project import read_example_definitions
 from in_process_nodes import create_short_temp_dir
 from join_walkthrough import FINGERPRINT, REGISTRY, JoinWalkthrough
+from manual_sections import read_section
 from ports import find_free_ports
 from quick_terminal import QuickTerminal
 from study_coalitions import wait_until_truthy
@@ -24,7 +22,8 @@ from transcripts import DocumentedCommand, iter_page_steps
 
 pytestmark = pytest.mark.slow
 
-PAGE = Path(__file__).parents[3] / "docs/coalitions.md"
+CREATE = read_section("coalition-reference.md", "Create a coalition with files")
+TRANSFER = read_section("coalition-reference.md", "Transfer data between coalitions")
 SENT = re.compile(r"\b(clinic|institute|registry|ministry|coalition|second)\.toml|\bexport\.bundle")
 """The files that the organizations send each other."""
 BEFORE = """\
@@ -41,7 +40,7 @@ institute$ comity intent list --coalition study
 clinic.example/partner_export
 clinic$ comity lineage export partner_export --coalition study --out export.bundle
 institute$ comity coalition roots --coalition study --out study-roots.toml
-institute$ comity verify export.bundle --roots study-roots.toml
+institute$ comity verify export.bundle --roots study-roots.toml --verbose
 Level: re-judged
 clinic.example/partner_export is also derived from data outside this coalition.
 clinic$ comity lineage show partner_export --coalition study
@@ -118,7 +117,7 @@ def test_coalition_guides_work_as_documented() -> None:
         }
         operators["clinic"].type(f"export DAGSTER_HOME={directory}/dagster")
         (directory / "clinic/definitions.py").write_text(read_example_definitions())
-        run_page_steps(BEFORE + PAGE.read_text() + AFTERWARDS, operators, directory / "mail")
+        run_page_steps(BEFORE + CREATE + AFTERWARDS, operators, directory / "mail")
 
         assert list(pd.read_pickle(directory / "dagster/storage/partner_export")) == ["days"]  # noqa: S301
         reader = NodeClient.from_directory(directory / "clinic/node", "reader").with_coalition("study")
@@ -149,5 +148,5 @@ def test_coalition_guides_work_as_documented() -> None:
 
         (directory / "mail/coalition.toml").unlink()
         (directory / "mail/export.bundle").unlink()
-        run_page_steps(MINISTRY + PAGE.with_name("recognition.md").read_text(), operators, directory / "mail")
+        run_page_steps(MINISTRY + TRANSFER, operators, directory / "mail")
         assert b"partner_export" not in read_store_bytes("ministry")

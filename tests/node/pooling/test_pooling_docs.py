@@ -1,4 +1,4 @@
-"""Tests that the terms, rule, scripts, and queries in `docs/pool.md` and `docs/offer.md` run as written."""
+"""Tests that the examples in `docs/pool.md` and `docs/pool-reference.md` run as written."""
 
 import csv
 import re
@@ -22,26 +22,25 @@ def read_code_blocks(page, language):
 
 def run_script(page, member, monkeypatch):
     monkeypatch.setenv("COMITY_HOME", str(member.home))
-    Path("script.py").write_text(read_code_blocks(page, "python")[0])
+    Path("script.py").write_text(read_code_blocks(page, "python")[-1])
     return runpy.run_path("script.py")
 
 
 def test_doc_examples_produce_documented_output(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    (terms,) = read_code_blocks("pool.md", "toml")
-    (rule,) = read_code_blocks("offer.md", "toml")
+    terms, rule = read_code_blocks("pool-reference.md", "toml")
     home_policy = build_policy_toml({"*/withdrawals": "internal"}, more=rule)
     with run_study_harness() as harness:
         institute, north, south = create_pooling_study(
             harness, build_policy_toml({}, more=terms), home_policy
         )
         Path("withdrawals.csv").write_text("patient_id\nzq-cardiology-40\n")
-        run_script("offer.md", north, monkeypatch)
+        run_script("pool-reference.md", north, monkeypatch)
         without_options = ("--without", "admitted", "--without", "cost")
         offer_table(north, institute, "visits", build_visits_table(cardiology=41, icu=30), *without_options)
         offer_table(south, institute, "visits", build_visits_table(cardiology=20), *without_options)
 
-        first, _, describe_block, proof_block = read_code_blocks("pool.md", "console")
+        first, _, _, describe_block, proof_block = read_code_blocks("pool.md", "console")
         question, *table = first.splitlines()
         result = command_line.run_comity(
             *shlex.split(question)[2:], "--home", institute.home

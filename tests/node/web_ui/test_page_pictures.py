@@ -45,7 +45,7 @@ from web_ui_actions import (
 )
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
-PAGE = Path(__file__).resolve().parents[3] / "docs/approvals.md"
+PAGE = Path(__file__).resolve().parents[3] / "docs/access.md"
 COLOURS = 96
 """Of a picture of text on a few grounds: with all of them it is three times as large and looks the same."""
 BYTES_MAX = 100_000
