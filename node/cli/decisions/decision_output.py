@@ -42,8 +42,8 @@ def print_decision_details(
 ) -> None:
     """Print a decision with its votes, listing each cause once along with the members that reported it.
 
-    If `full` is false, the output omits the explanations of obligations. It also omits the explanations of causes that
-    come from a policy's rules, except when the decision is a refusal.
+    If `full` is false, the output omits a sole member's vote, and the explanations of obligations. It also omits the
+    explanations of causes that come from a policy's rules, except when the decision is a refusal.
     """
     voters = ", ".join(
         f"{vote['member']} {_get_strictest_outcome(vote)}"
@@ -55,9 +55,8 @@ def print_decision_details(
     needed = f" (quorum {quorum})" if quorum else ""
     elsewhere = f"{missing_count} not stored on this node" if missing_count else ""
     vote_summary = ", ".join(filter(None, (voters, elsewhere)))
-    out.print(
-        f"  decided: {decision['outcome']} at {format_time(decision['t'])}, with {count}{needed}: {vote_summary}"
-    )
+    votes = f", with {count}{needed}: {vote_summary}" if full or total != 1 else ""
+    out.print(f"  decided: {decision['outcome']} at {format_time(decision['t'])}{votes}")
     versions_with_counts = (version for version in written if "columns_unnamed" in version)
     fully_returned_assets = {
         version["asset"] for version in versions_with_counts if not version.get("columns_not_allowed")

@@ -11,6 +11,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated, Final
 
+import typer
+
 from comity.node.cli.decisions.cause import convert_catalog_entry_to_json
 from comity.node.cli.decisions.decision_output import print_decision_details, print_reason
 from comity.node.cli.decisions.evaluation_traces import print_evidence_checks
@@ -88,6 +90,8 @@ _UNRECOGNIZED_CODE_MESSAGES: Final = {
 _CLASS_ORIGINS_MAX: Final = 3
 """The number of origins shown for one class. A name pattern can assign the class in every upstream asset."""
 OPEN_STATUSES: Final = frozenset({"asking", "deferred", "held"})
+_VOTING_STATUSES: Final = frozenset({"asking", "permitted", "refused"})
+"""The statuses whose description only says how the members voted."""
 
 INVALID_STATE_PHRASES: Final = {
     "barred": "was invalidated",
@@ -113,7 +117,7 @@ the node.
     "comity why partner_export --column email",
     "comity why clinic.example/orders@2026-01-02",
     "comity why 7d0ad2f4-3f6b-4b1e-9d5c-2f2f6d1f9a10",
-    "comity why INTENT --full",
+    "comity why INTENT --verbose",
     "comity why --subject 4711",
     "comity why --subject 4711 --since 2027-01-01 --letter",
 )
@@ -161,16 +165,17 @@ def why(
     ] = False,
     full: Annotated[
         bool,
-        declare_flag(
+        typer.Option(
+            "--verbose",
             "--full",
-            "Also show record IDs, trust tiers, the records of when steps started, and older requests.",
+            help="Also show record IDs, trust tiers, the records of when steps started, and older requests.",
         ),
     ] = False,
 ) -> None:
     """Explain what happened to an asset, column, run, or intent, and why.
 
     The first line summarizes the result, even if several coalitions are involved. The remaining lines show
-    who made the request, how each member voted, and what is missing. Each cause is listed with its code, its
+    who made the request, what was decided, and what is missing. Each cause is listed with its code, its
     meaning, who can fix it, and the command to run.
 
     For an asset, the command explains the latest request to write it and its current version. The command
@@ -590,6 +595,9 @@ def _print_intent_explanation(
     status: str = intent["standing"]
     has_usable_permit = status == "permitted" and decision is not None and not is_start_blocked(intent)
     status_text = describe_intent_status(intent)
+    if not full and list(intent["votes"]) == [intent["member"]] and status in _VOTING_STATUSES:
+        # An organization that decides alone needs no account of the vote.
+        status_text = status_text if is_start_blocked(intent) or intent["served_elsewhere"] else ""
     meaning = describe_permit_usage(request, explanation["now"]) if has_usable_permit else status_text
     if status == "refused" and decision is not None and decision["outcome"] == "defer":
         status = "not included"
@@ -629,8 +637,8 @@ def _print_intent_explanation(
         and not request["work"]
     ):
         out.print(
-            f"  the earlier decision from {format_time(decision['t'])} no longer applies, because a new vote was"
-            " requested"
+            f"  the earlier decision from {format_time(decision['t'])} no longer applies, because a new decision"
+            " was requested"
         )
     elif decision is not None:
         print_decision_details(

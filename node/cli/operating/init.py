@@ -249,33 +249,35 @@ def _print_next_step(out: Console, value: dict[str, Any], home: NodeDirectory) -
     from comity.node.node_dir.node_directory import HOME_VARIABLE
 
     has_pipeline = bool(value["locations"] or value["assets"] or value["unread"])
-    if has_pipeline:
-        out.print(
-            "The first run drops the columns that the policy withholds. To keep existing tables as they are, run:",
-            "  comity audit-mode start '*/**'",
-            "Next, start the node:",
-        )
-    else:
-        out.print("Next, send a table:")
+    out.print("Next, start the node:" if has_pipeline else "Next, send a table:")
     if os.environ.get(HOME_VARIABLE) != str(home.path):
         out.print(f"  export {HOME_VARIABLE}={quote_for_shell(home.path.absolute())}")
     # In a terminal, the first export starts the node.
     if has_pipeline or not (out.is_brief and is_terminal()):
         out.print("  comity node start --detach")
-    if not has_pipeline:
-        out.print("  comity export exports/vendor --from TABLE.csv --to vendor.csv")
-    elif any(map(is_dbt_location, value["locations"])):
-        _print_dbt_steps(out, value["production_targets"])
-    elif value["locations"] or value["unread"]:
-        _print_dagster_steps(out, value["locations"])
+    if has_pipeline:
+        _print_pipeline_steps(out, value)
     else:
-        out.print("Then run your scripts (see docs/python.md).")
+        out.print("  comity export exports/vendor --from TABLE.csv --to vendor.csv")
     if value["service"]:
         out.print_details(
             "To run the node as a systemd service instead:",
             f"  sudo install -m 0644 {quote_for_shell(value['service'])} {SYSTEM_UNITS}/",
             "  sudo systemctl enable --now comity-node",
         )
+
+
+def _print_pipeline_steps(out: Console, value: dict[str, Any]) -> None:
+    out.print(
+        "The first run drops the columns that the policy withholds. To keep existing tables as they are, run:",
+        "  comity audit-mode start '*/**'",
+    )
+    if any(map(is_dbt_location, value["locations"])):
+        _print_dbt_steps(out, value["production_targets"])
+    elif value["locations"] or value["unread"]:
+        _print_dagster_steps(out, value["locations"])
+    else:
+        out.print("Then run your scripts (see docs/python.md).")
 
 
 def _print_dbt_steps(out: Console, targets: dict[str, Any]) -> None:

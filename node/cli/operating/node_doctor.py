@@ -32,12 +32,16 @@ _VERDICT_LABELS: Final = {
 }
 
 
-@register_command(app, "doctor", "comity node doctor", "comity node doctor --home NODE_DIR --json")
+@register_command(
+    app, "doctor", "comity node doctor", "comity node doctor --home NODE_DIR --json", has_details=True
+)
 def doctor(at: CommonOptions) -> None:
     """Diagnose problems with a node and its directory, and suggest commands to fix them.
 
     This command does not change anything. If the node is not running, checks that require it are reported as
     skipped. Exits with status 1 if any check finds an error. Warnings alone do not affect the exit status.
+
+    To list the checks that passed or were skipped, add --verbose.
     """
     from comity.node.maintenance.doctor import run_doctor
     from comity.node.node_dir.node_directory import find_node_directory
@@ -56,12 +60,13 @@ def doctor(at: CommonOptions) -> None:
 
 
 def _print_findings(out: Console, findings: list[DoctorFinding]) -> None:
-    for finding in findings:
-        subject = f" {finding.about}:" if finding.about else ""
-        out.print(f"{_VERDICT_LABELS[finding.verdict]}  {finding.check}:{subject} {finding.sentence}")
-        if finding.command and finding.verdict != "ok":
-            out.print(VerbatimText(f"             {finding.command}"))
     verdicts: list[str] = [finding.verdict for finding in findings]
     errors = format_count(verdicts.count("wrong"), "error")
     warnings = format_count(verdicts.count("warning"), "warning")
     out.print(f"{errors}, {warnings}, {verdicts.count('not tried')} skipped.")
+    for finding in findings:
+        print_line = out.print if finding.verdict in ("wrong", "warning") else out.print_details
+        subject = f" {finding.about}:" if finding.about else ""
+        print_line(f"{_VERDICT_LABELS[finding.verdict]}  {finding.check}:{subject} {finding.sentence}")
+        if finding.command and finding.verdict != "ok":
+            print_line(VerbatimText(f"             {finding.command}"))

@@ -42,6 +42,7 @@ _CHECKS_PRINTED_SEPARATELY: Final = ("quorum", "node", "engine", "peer", "log", 
     "comity node status",
     "comity node status --until all --within 30 --json",
     per_coalition=True,
+    has_details=True,
 )
 def status(
     at: CommonOptions,
@@ -61,7 +62,7 @@ def status(
         ),
     ] = 30.0,
 ) -> None:
-    """Show the node's status: reachable members, quorum availability, and open intents.
+    """Show the node's status: its problems, its open intents, and which partners it can reach.
 
     For a health check, run `comity node status --json` with no other options. This check succeeds whenever
     the node responds, even if a quorum is unavailable, and it works for any number of coalitions.
@@ -282,6 +283,16 @@ def _describe_reachability(member: MemberStatus) -> str:
 
 
 def _print_node_status(out: Console, status: NodeStatus) -> None:
+    # The quorum and the list of members say nothing about a working node that has no partners.
+    is_alone = len(status["members"]) == 1 and _is_member(status) and status["quorum_reachable"]
+    if out.is_brief and is_alone:
+        out.print(f"The node for {status['member']} has been running since {format_time(status['started'])}.")
+        _print_voting_blockers(out, status)
+        _print_problems(out, status)
+        if (log := status["log"]) and (log["witnesses"] or log["set_back"]):
+            _print_log_status(out, log)
+        _print_intent_summary(out, status)
+        return
     out.print(f"{status['node']} has been running since {format_time(status['started'])}")
     if not _is_member(status):
         out.print(
@@ -323,6 +334,13 @@ def _print_node_status(out: Console, status: NodeStatus) -> None:
             "If a member's address has changed, get the coalition.toml file from its node directory and run:"
         )
         out.print("  comity coalition join FILE")
+    _print_problems(out, status)
+    if log := status["log"]:
+        _print_log_status(out, log)
+    _print_intent_summary(out, status)
+
+
+def _print_problems(out: Console, status: NodeStatus) -> None:
     for member in status["members"]:
         if member["problem"]:
             out.print(f"{member['member']}: {member['problem']}")
@@ -341,9 +359,6 @@ def _print_node_status(out: Console, status: NodeStatus) -> None:
         out.print(f"Problem: {problem['sentence']}")
         if problem["command"]:
             out.print(f"  {problem['command']}")
-    if log := status["log"]:
-        _print_log_status(out, log)
-    _print_intent_summary(out, status)
 
 
 def _print_intent_summary(out: Console, status: NodeStatus) -> None:

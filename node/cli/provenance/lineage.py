@@ -85,6 +85,7 @@ class ExportFormat(StrEnum):
             " `restrict`."
         ),
     },
+    has_details=True,
 )
 def show_lineage(at: ListOptions, name: VersionArgument, partition: VersionPartitionOption = None) -> None:
     """Show the upstream versions of an asset, with their writers and permits.
@@ -239,10 +240,10 @@ def _print_version_details(out: Console, version: LineageVersion, indent: str) -
     if version.get("adopted") and "foreign" not in version:
         out.print(f"{indent}  Comity did not observe how the data was written, so its origin is unknown")
     voters = ", ".join(version.get("voters", [])) or "unknown"
-    out.print(
-        f"{indent}  {version.get('mode', 'permitted')}: permit {shorten_id(version['permit'])}, voted on by"
-        f" {voters}"
-    )
+    # If the writer decided alone and owns all of the data, the voters and owners add nothing.
+    is_brief = out.is_brief and version.get("voters") == state.get("owners") == [version["member"]]
+    votes = "" if is_brief else f", voted on by {voters}"
+    out.print(f"{indent}  {version.get('mode', 'permitted')}: permit {shorten_id(version['permit'])}{votes}")
     for message in filter(None, (version.get("seen"), format_disallowed_columns(version))):
         out.print(f"{indent}    {message}")
     if withheld := format_withheld_columns(
@@ -257,10 +258,8 @@ def _print_version_details(out: Console, version: LineageVersion, indent: str) -
         out.print(f"{indent}    may contain rows from earlier runs that were not derived from these inputs")
     for obligation in version.get("obligations", ()):
         out.print(f"{indent}    obligation: {format_reason(obligation)}")
-    out.print(
-        f"{indent}  owners {', '.join(state.get('owners', []))}; tier {state.get('tier')};"
-        f" purpose {state.get('purpose')}"
-    )
+    owners = "" if is_brief else f"owners {', '.join(state.get('owners', []))}; tier {state.get('tier')}; "
+    out.print(f"{indent}  {owners}purpose {state.get('purpose')}")
     for message in dict.fromkeys(map(describe_voucher, version.get("vouched", ()))):
         out.print(f"{indent}  {message}")
     vouchers = [row for row in version.get("vouched", ()) if row["asset"] == version["asset"]]
@@ -317,6 +316,7 @@ def _print_distant_versions(out: Console, distant_versions: list[LineageVersion]
     "comity lineage export orders_by_day --partition 2026-01-02 --out orders.bundle",
     "comity lineage export DECISION --out d.bundle",
     "comity lineage export survival --format in-toto --out survival.intoto.jsonl",
+    has_details=True,
 )
 def export(
     at: CommonOptions,
@@ -386,7 +386,9 @@ def export(
         )
         console.print(
             f"To verify it: comity verify {quote_for_shell(out)} --roots"
-            f" {quote_for_shell(signing.with_coalition(bundle.coalition).home.roots)}",
+            f" {quote_for_shell(signing.with_coalition(bundle.coalition).home.roots)}"
+        )
+        console.print_details(
             "Anyone with that roots file can verify the bundle, without a node.",
             "If the policies change later, verify this bundle with the earlier roots: comity coalition"
             f" roots --epoch {epoch}",

@@ -312,6 +312,8 @@ def _wrap_command[**P](
             exit_with_error(
                 ConfigError(f"{exc.filename}: {reason}" if exc.filename else reason), as_json=as_json
             )
+        finally:
+            invocation.get_running_command().is_brief = False
 
     wrapper: Any = run_command
     if options_class is not None or has_details:
