@@ -99,7 +99,7 @@ def test_certified_operator_example_runs_the_guide_and_leaves_no_rows_at_the_lab
 
         # The script ran each of the guide's commands, apart from the IDs in them.
         transcript = (work / "transcript").read_text().replace(" --json", "")
-        guide = (ROOT / "docs/certified-operators.md").read_text().replace("\\\n    ", "")
+        guide = (ROOT / "docs/people-reference.md").read_text().replace("\\\n    ", "")
         commands = re.findall(r"^\w+\$ .*", re.sub("OPERATOR|REVIEWER", "ID", guide), re.MULTILINE)
         assert commands
         assert set(commands) <= set(re.sub("[0-9a-f]{64}", "ID", transcript).splitlines())
@@ -122,16 +122,17 @@ def test_pooled_query_example_matches_source_data_and_suppresses_small_group():
 @pytest.mark.parametrize(
     ("file", "page"),
     [
-        ("certified-operator/lab/spending.py", "certified-operators.md"),
-        ("certified-operator/study.cedar", "certified-operators.md"),
-        ("certified-operator/study.toml", "certified-operators.md"),
-        ("certified-operator/taxonomy.toml", "certified-operators.md"),
+        ("certified-operator/lab/spending.py", "people-reference.md"),
+        ("certified-operator/study.cedar", "people-reference.md"),
+        ("certified-operator/study.toml", "people-reference.md"),
+        ("certified-operator/taxonomy.toml", "people-reference.md"),
         ("dagster/definitions.py", "dagster.md"),
         ("dbt/clinic/models/partner_export.sql", "dagster-reference.md"),
         ("dbt/clinic/seeds/schema.yml", "dagster-reference.md"),
         ("dbt/definitions.py", "dagster-reference.md"),
         ("dbt-command/macros/require_comity.sql", "dbt.md"),
         ("exporter/dbt/clinic/models/vendor.sql", "exporter.md"),
+        ("partners/clinic/export.py", "share-data.md"),
         ("partners/institute/survival.py", "share-data.md"),
     ],
 )
