@@ -131,7 +131,7 @@ def test_pooled_query_example_matches_source_data_and_suppresses_small_group():
         ("dbt/clinic/seeds/schema.yml", "dagster-reference.md"),
         ("dbt/definitions.py", "dagster-reference.md"),
         ("dbt-command/macros/require_comity.sql", "dbt.md"),
-        ("exporter/dbt/clinic/models/vendor.sql", "exporter.md"),
+        ("exporter/dbt/clinic/models/vendor.sql", "exports-reference.md"),
         ("partners/clinic/export.py", "share-data.md"),
         ("partners/institute/survival.py", "share-data.md"),
     ],
