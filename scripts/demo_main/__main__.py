@@ -292,7 +292,7 @@ def print_next_steps(results: Path, keep: Path | None, out: Any) -> None:
             ("Run step code as a separate user that cannot read the node's keys (the demo does not do this)"),
             f"{ROOT / 'docs/operate.md'}",
         ),
-        ("Govern your own project", f"{ROOT / 'docs/quickstart.md'}"),
+        ("Govern your own project", f"{ROOT / 'docs/dagster.md'}"),
     ):
         print(f"          {description}:\n              {command}", file=out)
 

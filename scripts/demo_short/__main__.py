@@ -30,7 +30,7 @@ scripts/demo --keep DIR     Keep both projects, their node directories, and the 
 scripts/demo-audit DIR      Verify that proof and the audit report again, without a node
 scripts/demo --pool         Run a pooled query across three clinics
 scripts/demo --all          Run the full demo: four organizations, failures, an agent, and a rule change
-docs/quickstart.md          Govern your own Dagster project in ten minutes"""
+docs/quickstart.md          Send your own table to a vendor in three commands"""
 
 
 class Organization(CommandFolder):
@@ -105,7 +105,7 @@ def materialize_and_share(clinic: Organization, institute: Organization) -> None
     require(b"/released" in stored and b"/patients" not in stored, "the institute has no record of patients")
     print_progress(
         "Only the clinic votes on its internal `patients` asset. The institute's node has no record of it:",
-        clinic.run_and_excerpt(why, "quorum"),
+        clinic.run_and_excerpt(f"{why} --verbose", "quorum"),
     )
 
 
@@ -231,7 +231,7 @@ def verify_offline(stranger: CommandFolder) -> None:
     require(targets == [("institute.example/survival", "promoted")], "the bundle proves survival")
     print_progress(
         "Both nodes are stopped. Using only two files, a third party verifies how `survival` was produced:",
-        stranger.run_and_excerpt(command, "Level", "Verified", "institute.example/survival"),
+        stranger.run_and_excerpt(f"{command} --verbose", "Level", "Verified", "institute.example/survival"),
     )
     command = "comity verify audit --roots roots.toml"
     report = stranger.run_json(command)

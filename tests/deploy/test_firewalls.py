@@ -195,7 +195,7 @@ def test_four_organizations_can_operate_coalition_with_one_open_port():
         assert 'suite = "p256"' in (north.folder / "node/card.toml").read_text()
         stranger = Site(network, directory, "stranger")
         assert "Level: re-judged" in stranger.type(
-            f"verify {directory}/visits.bundle --roots {directory}/roots.toml"
+            f"verify {directory}/visits.bundle --roots {directory}/roots.toml --verbose"
         )
 
         assert not (north.folder / "node/keys/organization.pem").exists()

@@ -280,7 +280,7 @@ def test_systemd_sandboxes_node_and_restarts_after_crash_but_not_config_error(
     assert {"NoNewPrivs:\t1", "Seccomp:\t2", f"CapEff:\t{0:016x}", f"CapBnd:\t{0:016x}"} <= set(rights)
     limits = machine.run("cat", f"/proc/{started['MainPID']}/limits")
     assert re.search(r"^Max core file size +0 +0 ", limits, re.MULTILINE)
-    assert "(1 required for a quorum): quorum available" in machine.run_comity("node", "status")
+    assert "(1 required for a quorum): quorum available" in machine.run_comity("node", "status", "--verbose")
     assert run_governed_export(machine).replace('"', "").split() == ["ward", "north"]
 
     listed = {*METRICS, *PROCESS_METRICS}

@@ -109,7 +109,7 @@ def test_init_and_doctor_recommend_copying_unit_out_of_node_directory(
     monkeypatch.chdir(directory)
     home = NodeDirectory(directory / "a node")
     root = create_unit_root(directory)
-    output = run_comity("init", "clinic.example", "--closed", "--home", home.path).output
+    output = run_comity("init", "clinic.example", "--closed", "--home", home.path, "--verbose").output
     copy, enable = re.findall(r"sudo (.*)", output)
     assert enable == "systemctl enable --now comity-node"
     units = root / "etc/systemd/system"

@@ -277,7 +277,7 @@ def _print_pipeline_steps(out: Console, value: dict[str, Any]) -> None:
     elif value["locations"] or value["unread"]:
         _print_dagster_steps(out, value["locations"])
     else:
-        out.print("Then run your scripts (see docs/python.md).")
+        out.print("Then run your scripts that use comity.step (see docs/python.md).")
 
 
 def _print_dbt_steps(out: Console, targets: dict[str, Any]) -> None:

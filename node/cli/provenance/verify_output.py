@@ -217,7 +217,9 @@ def _print_target_details(out: Console, target: dict[str, str]) -> None:
         is_signed = target["tier"] > "1" and target["outcome"] == "promoted"
         signature_note = ", and signed by the attested execution context" if is_signed else ""
         verb = "adopted" if "adopted" in target else "written"
-        out.print_details(f"  It was {verb} at trust tier {target['tier']}{signature_note}.")
+        # Nearly every step has tier 1, so only another tier is news.
+        print_tier = out.print_details if target["tier"] == "1" else out.print
+        print_tier(f"  It was {verb} at trust tier {target['tier']}{signature_note}.")
     for name in filter(target.get, _TARGET_FIELD_MESSAGES):
         out.print(f"  {_TARGET_FIELD_MESSAGES[name].format(target[name])}")
         if name == "restrictions":

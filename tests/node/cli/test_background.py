@@ -49,7 +49,7 @@ def test_detached_node_reports_startup_and_stops_gracefully() -> None:
                 output, errors = start_detached(home, "--listen", f"127.0.0.1:{port}", "--json", status=2)
             assert str(port) in errors
             assert json.loads(output)["error"]["code"] == "config_wrong"
-            assert " is ready: listening on " in start_detached(home)[0]
+            assert " is ready: listening on " in start_detached(home, "--verbose")[0]
             assert (
                 create_signing_context(home).create_reader_client().get_status()["member"] == "clinic.example"
             )
@@ -76,7 +76,10 @@ def test_node_with_only_a_worker_port_does_not_claim_to_have_no_port() -> None:
         config = replace(read_config(home.config), workers_listen=f"127.0.0.1:{port}")
         write_config(home.config, config, replace=True)
         try:
-            assert " is ready: not listening for other nodes," in start_detached(home, "--address", "none")[0]
+            assert (
+                " is ready: not listening for other nodes,"
+                in start_detached(home, "--address", "none", "--verbose")[0]
+            )
             socket.create_connection(("127.0.0.1", port)).close()
         finally:
             run_comity("node", "stop", "--home", home.path)

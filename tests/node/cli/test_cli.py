@@ -501,7 +501,7 @@ def test_verify_accepts_valid_bundle_and_checks_fingerprint(bundle: tuple[Path, 
     assert result["kinds"]["actuation"] == 5
     assert result["targets"][0]["asset"].endswith("/plain/pool")
     assert result["fingerprint"] in roots.read_text()
-    text = run_comity("verify", path, "--roots", roots).output
+    text = run_comity("verify", path, "--roots", roots, "--verbose").output
     for fragment in (result["fingerprint"], "Level: signed", "Not cosigned", "5 materialization records"):
         assert fragment in text
     run_comity("verify", path, "--roots", roots, "--fingerprint", result["fingerprint"][:32])

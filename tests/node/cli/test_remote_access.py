@@ -201,7 +201,10 @@ def test_remote_result_matches_for_shared_coalition(site, command):
 def test_suggested_commands_that_token_cannot_run_are_marked(site):
     for command, suggestion in (
         ("why held", "comity coalition show"),
-        ("lineage export out/wards --out bundle --force --coalition home", "comity coalition roots"),
+        (
+            "lineage export out/wards --out bundle --force --coalition home --verbose",
+            "comity coalition roots",
+        ),
     ):
         lines = site.run_remotely(command).output.splitlines()
         marked = "\n".join(line for line in lines if line.endswith("  # needs the node directory"))

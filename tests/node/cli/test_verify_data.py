@@ -200,7 +200,8 @@ def test_output_no_longer_attributes_checked_facts_to_writer(north):
     assert list(data["not_checked"]) == ["pseudonym_key", "values", "current"]
     assert set(before.pop("writer_claims")) - set(after.pop("writer_claims")) == {"sha256", "columns"}
     assert before == after
-    claims = [line for line in run_comity(*delivery.arguments).output.splitlines() if "According to" in line]
+    output = run_comity(*delivery.arguments, "--verbose").output
+    claims = [line for line in output.splitlines() if "According to" in line]
     assert ["withheld" in line for line in claims] == [True]
 
 

@@ -158,7 +158,11 @@ def test_missing_node_directory_suggests_node_init(temp_dir: Path) -> None:
     assert get_only_finding(findings, "home").command.startswith("comity node init")
     assert "specify it with --home" in get_only_finding(findings, "home").sentence
     assert {finding.verdict for finding in findings if finding.check != "home"} == {"not tried"}
-    assert run_comity("node", "doctor", "--home", temp_dir / "nowhere", status=1).output.startswith("ERROR")
+    assert (
+        run_comity("node", "doctor", "--home", temp_dir / "nowhere", status=1)
+        .output.splitlines()[1]
+        .startswith("ERROR")
+    )
 
 
 def test_missing_coalition_suggests_coalition_join(temp_dir: Path) -> None:

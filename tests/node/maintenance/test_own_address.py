@@ -50,7 +50,7 @@ def test_init_saves_address_to_card_and_config(home: NodeDirectory) -> None:
 def test_outbound_only_node_opens_no_port(home: NodeDirectory) -> None:
     run_comity("node", "init", "--member", NORTH, "--address", "none", home.path)
     assert read_addresses(home) == ("", ())
-    assert "opens no port" in run_comity("node", "doctor", "--home", home.path, status=1).output
+    assert "opens no port" in run_comity("node", "doctor", "--home", home.path, "--verbose", status=1).output
 
 
 def test_changing_address_preserves_comments(home: NodeDirectory) -> None:

@@ -102,7 +102,7 @@ def test_organization_key_migrates_to_hardware_token(
     institute.materialize("pooled", "north.example/released")
     institute.comity("lineage", "export", "pooled", "--out", study_harness.directory / "bundle")
     run_comity("verify", study_harness.directory / "bundle", "--roots", institute.home / "roots.toml")
-    assert "organization key (p256)" in north.run_for_output("node", "doctor")
+    assert "organization key (p256)" in north.run_for_output("node", "doctor", "--verbose")
     assert not [path for path, data in read_files(north.home).items() if PIN.encode() in data]
 
 

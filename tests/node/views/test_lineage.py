@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from rich.console import Console
 
 from comity.node.cli.provenance.lineage import print_lineage
+from comity.node.cli.terminal.output import Console
 from comity.node.client.problems import RequestRefusedError
 from comity.node.derived_state.record_lookup import resolve_record_id
 from comity.node.store.rows import Head
@@ -28,7 +28,9 @@ def test_target_resolves_partition_suffix_and_suggests_similar_asset() -> None:
 
 
 @pytest.mark.parametrize("adopted", [True, False])
-def test_adopted_version_is_shown_with_unknown_origin(*, adopted: bool) -> None:
+def test_adopted_version_is_shown_with_unknown_origin(
+    capsys: pytest.CaptureFixture[str], *, adopted: bool
+) -> None:
     version: Any = {
         "actuation": "aa",
         "asset": "plain/a",
@@ -55,9 +57,7 @@ def test_adopted_version_is_shown_with_unknown_origin(*, adopted: bool) -> None:
         "audit_mode_sources": [],
         "may_be_overwritten": False,
     }
-    out = Console(width=200)
-    with out.capture() as capture:
-        print_lineage(out, lineage)
-    text = capture.get()
+    print_lineage(Console(), lineage)
+    text = capsys.readouterr().out
     assert ("  adopted 20" in text, "  written 20" in text) == (adopted, not adopted)
     assert ("its origin is unknown" in text) == adopted

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import io
+from contextlib import redirect_stdout
 
 import msgspec
 import pytest
 import trio.testing
-from rich.console import Console
 
 from comity.node.cli.provenance import lineage as cli_lineage
+from comity.node.cli.terminal.output import Console
 from comity.node.client.list_filters import ListFilter
 from comity.node.core.core import CoalitionCore
 from comity.node.views import api_listings
@@ -51,7 +52,8 @@ async def create_chain(node: VirtualTimeNode, coalition: MemoryCoalition, count:
 
 def render_lineage(core: CoalitionCore, target: bytes) -> str:
     out = io.StringIO()
-    cli_lineage.print_lineage(Console(file=out, width=200), lineage_views.build_lineage(core, target))
+    with redirect_stdout(out):
+        cli_lineage.print_lineage(Console(), lineage_views.build_lineage(core, target))
     return out.getvalue()
 
 

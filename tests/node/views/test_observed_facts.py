@@ -60,7 +60,7 @@ async def submit_request(node, asset, *inputs, **changes):
 
 async def verify(node, asset, directory):
     await run(node, "lineage", "export", asset, "--out", directory / asset)
-    return run_comity("verify", directory / asset, "--roots", node.home.roots).output
+    return run_comity("verify", directory / asset, "--roots", node.home.roots, "--verbose").output
 
 
 async def test_adoption_is_not_described_as_a_write(node, tmp_path):
