@@ -112,9 +112,9 @@ async def test_site_search_finds_pages_by_industry_terms(copy: Path) -> None:
     shutil.copytree(DOCS, copy / "docs")
     assert build_site(copy) is None
     expected_pages = {
-        "masking": "masking.html",
-        "k-anonymity": "masking.html",
-        "row filter": "masking.html",
+        "masking": "exports.html",
+        "k-anonymity": "policy-reference.html",
+        "row filter": "exports.html",
         "audit log": "audit.html",
         "node is down": "troubleshooting.html",
     }

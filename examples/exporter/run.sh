@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Export a table from a separate job that has its own worker token. docs/exporter.md explains each step.
+# Export a table from a separate job that has its own worker token. docs/release-gate.md explains each step.
 # Directories stand in for the buckets, and everything runs as one user, so this script doesn't isolate the two jobs.
 source "$(dirname "$0")/../common.sh"
 
@@ -27,4 +27,4 @@ as_worker exporter comity export exports/vendor --from "$STAGING_URL/vendor.parq
     --to "$OUTBOUND_URL/vendor.parquet" --list lists/withdrawals="$WITHDRAWALS_URL" --id-column patient_id
 
 run python -c "import pandas; print(pandas.read_parquet('outbound/vendor.parquet'))"
-run comity node doctor | grep export_writers
+run comity node doctor --verbose | grep export_writers

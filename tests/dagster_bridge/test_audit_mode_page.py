@@ -61,7 +61,7 @@ async def test_audit_mode_walkthrough_ends_in_enforcement(
         await node_group.start(NodeDirectory(temp_dir / "node"))
         typed = functools.partial(trio.to_thread.run_sync, run_command)
         steps = list(iter_page_steps(PAGE.read_text()))
-        assert len(steps) == 8
+        assert len(steps) == 9
         for step in steps:
             assert isinstance(step, DocumentedCommand)
             step.assert_output_matches(await typed(step.command))

@@ -1,4 +1,4 @@
-"""Tests that each obligation in `docs/masking.md` transforms its table as shown, and how obligations combine."""
+"""Tests that each obligation in the manual transforms its table as shown, and how obligations combine."""
 
 from __future__ import annotations
 
@@ -30,13 +30,15 @@ from memory_coalition import build_policy_body
 from quick_terminal import QuickTerminal
 from transcripts import DocumentedFile, iter_page_steps
 
-PAGE = (Path(__file__).parents[2] / "docs/masking.md").read_text()
-REFERENCE = (Path(__file__).parents[2] / "docs/policy-reference.md").read_text()
+DOCS = Path(__file__).parents[2] / "docs"
+PAGE = (DOCS / "exports.md").read_text()
+LISTS_PAGE = (DOCS / "withdrawals.md").read_text()
+REFERENCE = (DOCS / "policy-reference.md").read_text()
 OBLIGATIONS = dict(re.findall(r"^\| `(.+)` \| `(\w+\(.+\))` \|$", REFERENCE, re.MULTILINE))
 """The obligation that each line of the page becomes."""
 EXAMPLE = re.compile(r"^(.+)\n```\n(?:(?!```).*\n)+```text\nbefore +\| +after\n((?:.+\n)+?)```", re.MULTILINE)
 """Matches the last setting of a TOML block, and the before-and-after table that follows the block."""
-EXAMPLES = [(OBLIGATIONS[line], table) for line, table in EXAMPLE.findall(PAGE)]
+EXAMPLES = [(OBLIGATIONS[line], table) for line, table in EXAMPLE.findall(PAGE + LISTS_PAGE + REFERENCE)]
 PROSE_EXAMPLES = [
     ("coarser(columns=admitted, to=month)", "admitted | admitted\n1984-03-12 | 1984-03"),
     ("coarser(columns=zip, first=2)", "zip | zip\n01067 | 01"),
@@ -51,7 +53,7 @@ CLASSES = {"refused": "opt_out", "id": "identifier", "a|b": "identifier", "inst"
 
 
 def build_rules(obligations: str) -> str:
-    (rule,) = re.findall(r"```cedar\n(.*?)```", REFERENCE, re.DOTALL)
+    (rule,) = re.findall(r'```cedar\n(@id\("mask-email"\).*?)```', REFERENCE, re.DOTALL)
     base = '@id("base") permit(principal, action, resource);\n'
     rule = re.sub(r"\nwhen .*;", ";", rule)
     return base + re.sub(r'@obliges\(".*"\)', lambda _: f'@obliges("{obligations}")', rule)

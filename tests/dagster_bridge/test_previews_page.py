@@ -1,4 +1,4 @@
-"""Tests `docs/previews.md` by running its commands as written, from a pull request's credential to cleanup."""
+"""Tests the previews in `docs/dev.md` by running the commands as written, from the credential to cleanup."""
 
 from __future__ import annotations
 
@@ -25,9 +25,10 @@ from transcripts import DocumentedCommand, iter_page_steps
 
 pytestmark = pytest.mark.slow
 
-PAGE = Path(__file__).parents[2] / "docs" / "previews.md"
+PAGE = Path(__file__).parents[2] / "docs" / "dev.md"
+REFERENCE = PAGE.with_name("policy-reference.md")
 STORE = 'resources={"io_manager": GovernedFilesIOManager(base="data")})'
-REQUIRE = "## Require a preview before production"
+REQUIRE = "### Require a preview before production"
 
 
 def run_command(command: str) -> str:
@@ -53,7 +54,6 @@ def run_command(command: str) -> str:
 async def test_previews_walkthrough_runs_as_documented(
     temp_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    page = PAGE.read_text()
     monkeypatch.chdir(temp_dir)
     (temp_dir / "dagster").mkdir()
     (temp_dir / "dagster" / "dagster.yaml").write_text(NO_COMPUTE_LOGS)
@@ -63,7 +63,8 @@ async def test_previews_walkthrough_runs_as_documented(
         f"from comity.dagster_bridge import GovernedFilesIOManager\n{project}"
     )
     run_comity("init", "clinic.example", "--open", "--listen", "127.0.0.1:0", "--home", "node")
-    preview, required = page.split(REQUIRE)
+    preview = PAGE.read_text()
+    required = REFERENCE.read_text().partition(REQUIRE)[2].partition("\n## ")[0]
     for command in re.findall(r"`(comity coalition [^`]*)`", required):
         run_command(command)
     (rule,) = re.findall(r"^```cedar\n(.*?)^```", required, re.MULTILINE | re.DOTALL)

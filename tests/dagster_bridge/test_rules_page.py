@@ -1,4 +1,4 @@
-"""Tests that every rule in `docs/rules.md` passes the linter and produces the result that its example shows."""
+"""Tests that every example rule in the manual passes the linter and produces the result that its example shows."""
 
 from __future__ import annotations
 
@@ -27,10 +27,13 @@ from comity.protocol.serialization.identifiers import matches_pattern
 from comity.steps.enforcement.restriction import restrict_table
 
 DOCS = Path(__file__).parents[2] / "docs"
-PAGE = (DOCS / "rules.md").read_text()
-RULE = re.compile(
-    r"^### (\d+)\. (.+?)\n(?:.*?)^```cedar\n(.*?)^```\n+^```text\n(.*?)^```$", re.MULTILINE | re.DOTALL
+REFERENCE = (DOCS / "policy-reference.md").read_text()
+EXAMPLE_POLICY, _, ADDITIONAL_RULES = REFERENCE.partition("### Example policy\n")[2].partition(
+    "## Additional example rules\n"
 )
+PAGE = EXAMPLE_POLICY + (DOCS / "rules.md").read_text() + ADDITIONAL_RULES
+"""The cookbook, together with the parts of the reference that continue it."""
+RULE = re.compile(r"^### (.+?)\n(?:.*?)^```cedar\n(.*?)^```\n+^```text\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 RULES = RULE.findall(PAGE)
 AFTER = "after"
 NEEDS = {
@@ -188,14 +191,12 @@ def render_example(rule: str, names: PolicyNames, example: str) -> list[str]:
     )
 
 
-def test_the_rules_are_numbered_in_order() -> None:
-    assert [int(number) for number, *_ in RULES] == list(range(1, 24))
+def test_every_heading_has_a_rule_and_an_example() -> None:
+    assert len(RULES) == 23
     assert PAGE.count("\n### ") == len(RULES)
 
 
-@pytest.mark.parametrize(
-    ("title", "rule", "example"), [rule[1:] for rule in RULES], ids=[r[1] for r in RULES]
-)
+@pytest.mark.parametrize(("title", "rule", "example"), RULES, ids=[rule[0] for rule in RULES])
 def test_rule_passes_lint_and_produces_documented_result(
     title: str, rule: str, example: str, names: PolicyNames
 ) -> None:
@@ -221,5 +222,5 @@ def test_reference_lists_every_schema_attribute() -> None:
 def test_policies_page_example_is_compatible_with_first_rule(tmp_path: Path) -> None:
     (policy,) = re.findall(r"```toml\n(.*?)```", (DOCS / "policies.md").read_text(), re.DOTALL)
     (tmp_path / "policy.toml").write_text(policy)
-    (tmp_path / "policy.cedar").write_text(read_code_block("cedar") + RULES[0][2])
+    (tmp_path / "policy.cedar").write_text(read_code_block("cedar") + RULES[0][1])
     assert read_policy(tmp_path / "policy.toml").lint_rules() == ()

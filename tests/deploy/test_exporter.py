@@ -1,4 +1,4 @@
-"""Tests docs/exporter.md with worker tokens: a faulty Dagster or dbt pipeline gets nothing past the exporter.
+"""Tests docs/release-gate.md with worker tokens: a faulty Dagster or dbt pipeline gets nothing past the exporter.
 
 Storage permissions are tested in `tests/neighbours/test_exporter_buckets.py`, and Kubernetes in `test_cluster.py`.
 """

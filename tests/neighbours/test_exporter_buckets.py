@@ -1,4 +1,4 @@
-"""Tests docs/exporter.md with MinIO, where the pipeline and the exporter have different storage permissions."""
+"""Tests docs/release-gate.md with MinIO, where the pipeline and the exporter have different storage permissions."""
 
 import subprocess
 

@@ -1,4 +1,4 @@
-"""Runs the jobs in `examples/exporter` as workers of a real node, with the tokens from docs/exporter.md."""
+"""Runs the jobs in `examples/exporter` as workers of a real node, with the tokens from docs/release-gate.md."""
 
 from __future__ import annotations
 
@@ -26,10 +26,13 @@ from system_tools import ROOT
 EXAMPLE = ROOT / "examples/exporter"
 MATERIALIZE = "defs.resolve_implicit_global_asset_job_def().execute_in_process()\n"
 EMAILS_IN_WARD = "table['ward'] = table.pop('email')"
+REFERENCE_HEADINGS = ("Export a dbt model", "Run the exporter on Kubernetes")
 
 
 def read_guide(heading: str, language: str) -> str:
-    return read_blocks(heading, language, "exporter.md")[0]
+    """Return the first code block under a heading of the guide, or of its continuation in the reference."""
+    page = "exports-reference.md" if heading in REFERENCE_HEADINGS else "release-gate.md"
+    return read_blocks(heading, language, page)[0]
 
 
 def build_pipeline_script(change: str = "", *, is_governed: bool = True) -> str:

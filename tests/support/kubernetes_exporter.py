@@ -1,4 +1,4 @@
-"""Installs MinIO and the exporter of docs/exporter.md in the test cluster."""
+"""Installs MinIO and the exporter of docs/release-gate.md in the test cluster."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Runs a real MinIO server on loopback, and creates the buckets and users of docs/exporter.md."""
+"""Runs a real MinIO server on loopback, and creates the buckets and users of docs/release-gate.md."""
 
 import json
 import shlex

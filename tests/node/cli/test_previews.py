@@ -1,6 +1,6 @@
 """Tests what the `comity preview` commands reject.
 
-`docs/previews.md` covers the full workflow.
+`docs/dev.md` covers the full workflow.
 """
 
 from __future__ import annotations

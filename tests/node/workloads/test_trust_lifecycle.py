@@ -33,10 +33,11 @@ from trusted_workload import LAUNCHER, RUNS, TrustedWorkload
 from workload_issuer import run_workload_issuer
 
 pytestmark = pytest.mark.slow
-RECIPE_SECTION = (
-    (Path(__file__).parents[3] / "docs/rules.md").read_text().partition("## Only production's pods")[2]
-)
-RECIPE = dict(re.findall(r"```(\w+)\n(.*?)```", RECIPE_SECTION, re.DOTALL))
+DOCS = Path(__file__).parents[3] / "docs"
+RECIPE_SECTION = (DOCS / "rules.md").read_text().partition("## Only production's pods")[2]
+TAXONOMY_SECTION = (DOCS / "policy-reference.md").read_text().partition("### The production class")[2]
+RECIPE_TEXT = RECIPE_SECTION + TAXONOMY_SECTION.partition("\n### ")[0]
+RECIPE = dict(re.findall(r"```(\w+)\n(.*?)```", RECIPE_TEXT, re.DOTALL))
 STEWARDS_ONLY = study_coalitions.build_asset_rule(
     "export", study_coalitions.REFUSED, 'principal in AuthorityClass::"data-steward"'
 )
