@@ -24,6 +24,7 @@ from structlog.testing import capture_logs
 from comity.attestation.authority.signing import SigningKey
 from comity.attestation.bundles.engine_ids import compute_engine_id, compute_vectors_digest
 from comity.gossip.transport import RequestHandler
+from comity.libraries.data_subjects.subject_index import SubjectSet
 from comity.node.client import (
     InputSpec,
     MaterializationRequest,
@@ -34,6 +35,7 @@ from comity.node.client import (
     StepRequest,
     StepResponse,
 )
+from comity.node.client.subject_client import upload_subject_index
 from comity.node.coalition import epoch_signing
 from comity.node.maintenance.pruning_plan import execute_pruning_plan, open_store, plan_pruning
 from comity.node.node_dir.node_directory import NodeDirectory
@@ -370,6 +372,30 @@ def use_founding_edition(edition: Edition) -> Generator[None]:
         patch.setattr(epoch_signing, "compute_engine_id", lambda _: compute_engine_id(edition))
         patch.setattr(epoch_signing, "compute_vectors_digest", lambda _: compute_vectors_digest(edition))
         yield
+
+
+def record_version(
+    member: StudyMember, asset: str, *inputs: str, people: str | None = None, media_type: str = "text/csv"
+) -> str:
+    """Make a version. Each letter of `people` is one entry of a list."""
+    response = member.step([OutputSpec(asset, columns=["id"], reversible=True)], *inputs)
+    qualified_asset = response.outputs[0].asset
+    start = member.bridge.start_output(StartRequest(response.intent, qualified_asset, "", copies=True)).start
+    content = b"rows" if people is None else people.encode()
+    request = MaterializationRequest(
+        response.intent,
+        start,
+        qualified_asset,
+        sha256(content).hex(),
+        len(content),
+        media_type,
+        columns=["id"],
+    )
+    if people is not None:
+        request = replace(
+            request, subjects=upload_subject_index(member.bridge, start, "", SubjectSet("id", list(people)))
+        )
+    return member.bridge.record_materialization(request).actuation
 
 
 def back_up_node(member: StudyMember) -> Path:

@@ -33,6 +33,7 @@ from study_coalitions import (
     back_up_node,
     build_asset_rule,
     create_clinic_and_institute,
+    record_version,
     restore_node,
     run_study_harness,
     wait_until_truthy,
@@ -82,7 +83,7 @@ def test_restored_filter_list_blocks_steps_until_rematerialized(
     study_harness: StudyHarness,
 ) -> None:
     north, _ = create_clinic_and_institute(study_harness, WITHDRAWN)
-    north.materialize("withdrawals")
+    record_version(north, "withdrawals", people="a")
     materialization = north.materialize("released", columns=["id"])
     outputs = [OutputSpec("released", columns=["id"])]
     restore_result = restore_node(study_harness, north, back_up_node(north))
@@ -97,8 +98,7 @@ def test_restored_filter_list_blocks_steps_until_rematerialized(
     )
     assert north.bridge.submit_launch(launch).steps[0].outcome == "defer"
     copy = north.bridge.check_release(ReleaseRequest(materialization.actuation, INSTITUTE, copying=True))
-    assert not copy.allowed
-    assert "input_without_lineage" in {cause.code for cause in copy.causes}
+    assert (copy.allowed, copy.causes[0].code) == (False, "input_without_lineage")
     north.materialize("beds")
 
     north.materialize("withdrawals")

@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 
 from alliances import Alliance, Region
-from comity.libraries.data_subjects.subject_index import SubjectSet
-from comity.node.client import MaterializationRequest, NodeError, OutputSpec, StartRequest
+from comity.node.client import NodeError, OutputSpec
 from comity.node.client.governance_schemas import ReleaseRequest
-from comity.node.client.subject_client import fetch_permit_values, upload_subject_index
+from comity.node.client.subject_client import fetch_permit_values
 from comity.node.clock import DAY_S, SystemClock
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.decision_inputs.masked_columns import OLDER_ROWS_SUFFIX
-from comity.protocol.serialization.identifiers import sha256
 from command_line import confirm_list_losses, run_comity
 from in_process_nodes import BackdatedStartClock
 from study_coalitions import (
@@ -28,6 +24,7 @@ from study_coalitions import (
     build_policy_toml,
     create_clinic_and_institute,
     prune_decisions,
+    record_version,
     restore_node,
     use_founding_edition,
     wait_until_truthy,
@@ -44,30 +41,6 @@ def build_rule(code: str = "without_listed", days: int | None = 0, asset: str = 
     return build_asset_rule(
         asset, f'@mode("restrict") @reason("consent") @obliges("{code}(column=id, list=people{period})")'
     )
-
-
-def record_version(
-    member: StudyMember, asset: str, *inputs: str, people: str | None = None, media_type: str = "text/csv"
-) -> str:
-    """Make a version. Each letter of `people` is one entry of a list."""
-    response = member.step([OutputSpec(asset, columns=["id"], reversible=True)], *inputs)
-    qualified_asset = response.outputs[0].asset
-    start = member.bridge.start_output(StartRequest(response.intent, qualified_asset, "", copies=True)).start
-    content = b"rows" if people is None else people.encode()
-    request = MaterializationRequest(
-        response.intent,
-        start,
-        qualified_asset,
-        sha256(content).hex(),
-        len(content),
-        media_type,
-        columns=["id"],
-    )
-    if people is not None:
-        request = replace(
-            request, subjects=upload_subject_index(member.bridge, start, "", SubjectSet("id", list(people)))
-        )
-    return member.bridge.record_materialization(request).actuation
 
 
 def list_read_causes(member: StudyMember, asset: str) -> list[str]:
