@@ -26,9 +26,15 @@ from comity.node.store.snapshot import write_store_snapshot
 from in_process_nodes import create_short_temp_dir
 
 
-def measure_audit_command(home: Path, out: Path, rows: int) -> tuple[float, float]:
-    """Run `comity audit`, and return its duration in seconds and its peak memory in MB."""
+def read_children_cpu_s() -> float:
+    times = os.times()
+    return times.children_user + times.children_system
+
+
+def measure_audit_command(home: Path, out: Path, rows: int) -> tuple[float, float, float]:
+    """Run `comity audit`, and return its elapsed seconds, its CPU seconds, and its peak memory in MB."""
     argv = [Path(sys.executable).with_name("comity"), "audit", "--purpose", "survival_study", "--json"]
+    cpu_before = read_children_cpu_s()
     began = time.perf_counter()
     with subprocess.Popen([*argv, "--home", home, "--out", out], stdout=subprocess.PIPE) as process:
         peak_kb, status = 0, Path(f"/proc/{process.pid}/status")
@@ -44,7 +50,7 @@ def measure_audit_command(home: Path, out: Path, rows: int) -> tuple[float, floa
     if (summary.get("rows"), summary.get("rows_unproved"), summary.get("complete")) != (rows, 0, True):
         raise SystemExit(f"the report is not whole: {summary}")
     shutil.rmtree(out)
-    return elapsed_s, peak_kb * 1024 / 1e6
+    return elapsed_s, read_children_cpu_s() - cpu_before, peak_kb * 1024 / 1e6
 
 
 def main() -> None:
@@ -54,7 +60,13 @@ def main() -> None:
     parser.add_argument("--size", type=int, default=100_000, help="decisions")
     options = parser.parse_args()
     load = os.getloadavg()[0]
-    samples: dict[str, list[float]] = {"audit": [], "audit_mb": [], "copy": []}
+    samples: dict[str, list[float]] = {
+        "audit": [],
+        "audit_cpu": [],
+        "audit_mb": [],
+        "copy": [],
+        "copy_cpu": [],
+    }
     with create_short_temp_dir() as folder:
         coalition = Coalition(folder)
         try:
@@ -68,12 +80,15 @@ def main() -> None:
             add_past_decisions(coalition.homes, 0, options.size - 1)
             coalition.restart_and_wait_until_voting(0)
             for _ in range(options.rounds):
+                cpu_before = time.process_time()
                 began = time.perf_counter()
                 write_store_snapshot(get_store_path(home), folder / "copy")
                 samples["copy"].append(time.perf_counter() - began)
+                samples["copy_cpu"].append(time.process_time() - cpu_before)
                 (folder / "copy").unlink()
-                seconds, mb = measure_audit_command(home.path, folder / "report", options.size)
+                seconds, cpu_s, mb = measure_audit_command(home.path, folder / "report", options.size)
                 samples["audit"].append(seconds)
+                samples["audit_cpu"].append(cpu_s)
                 samples["audit_mb"].append(mb)
         finally:
             coalition.close()
@@ -81,6 +96,7 @@ def main() -> None:
     medians = {name: values[1] for name, values in machine_info["spread"].items()}
     metrics = [
         build_metric("audit", medians["audit"], "s", medians["copy"]),
+        build_metric("audit_cpu", medians["audit_cpu"], "s", medians["copy_cpu"]),
         build_metric("audit_mb", medians["audit_mb"], "MB", None),
     ]
     if not options.json:

@@ -6,6 +6,7 @@ import os
 import platform
 import statistics
 from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 
@@ -24,6 +25,12 @@ def build_metric(
         "floor": None if floor is None else round(floor, 6),
         "ratio": None if ratio is None else round(ratio, 3),
     }
+
+
+def read_process_cpu_s(pid: int) -> float:
+    """Return the CPU seconds that a running process has used. This requires Linux."""
+    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
 def compute_percentile(values: Sequence[float], share: float) -> float:

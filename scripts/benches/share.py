@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Final
 
 from agents import update_node_config
-from benches.figures import build_metric, describe_machine, format_metrics
+from benches.figures import build_metric, describe_machine, format_metrics, read_process_cpu_s
 from benches.share_checks import BASELINES, measure_checks
 from benches.share_links import start_delay_proxy
 from node_processes import ProcessMember, run_process_studies
@@ -121,11 +121,6 @@ def wait_for_output(process: subprocess.Popen[str]) -> str:
     return output
 
 
-def read_cpu_s(member: ProcessMember) -> float:
-    fields = Path(f"/proc/{member.pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-
-
 def read_memory_mb(member: ProcessMember, field: str) -> float:
     return int(re.findall(rf"{field}:\s*(\d+)", Path(f"/proc/{member.pid}/status").read_text())[0]) / 1024
 
@@ -169,9 +164,9 @@ def measure_loopback(pair: SharingPair, taken: Samples, megabytes: float, rounds
     wait_for_output(pair.start_step("released", megabytes))
     taken["upload_memory MB"].append(read_memory_mb(pair.writer, "VmHWM") - before["writer"])
     for _ in range(rounds):
-        began = sum(map(read_cpu_s, nodes.values()))
+        began = sum(read_process_cpu_s(node.pid) for node in nodes.values())
         step_cpu, seconds = pair.measure_read()
-        taken["nodes_cpu s"].append(sum(map(read_cpu_s, nodes.values())) - began)
+        taken["nodes_cpu s"].append(sum(read_process_cpu_s(node.pid) for node in nodes.values()) - began)
         taken["step_cpu s"].append(step_cpu)
         taken["read s"].append(seconds)
         for kind in ("libp2p", "tls"):
