@@ -1,38 +1,38 @@
 """Reads a PostgreSQL table as Arrow batches with exact types.
 
-The server sends text columns as they are, and formats the rest of each row as one string, which Arrow parses. That is
-several times faster than creating a Python object for each value, and it gives the same result with either driver. Some
-Arrow types depend on the values, such as the scale of an unconstrained `numeric`, so one query profiles those columns
-before any row is read.
+Integers, floats, and times arrive in binary, and all other values as text, which Arrow parses. Some Arrow types depend
+on the values, such as the scale of an unconstrained `numeric`, so one query profiles those columns before any row is
+read.
 
 Importing this module imports pandas and pyarrow.
 """
 
 from __future__ import annotations
 
-import importlib
 import json
 import re
 import zoneinfo
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from itertools import chain
-from typing import Any, Final, TypeAlias
+from functools import partial
+from typing import Any, Final
 
-from comity.steps.engines.engine_base import BATCH_ROWS, DECIMAL_DIGITS_MAX, NUMBERS_AS_TEXT, Engine
+from comity.steps.engines.engine_base import DECIMAL_DIGITS_MAX, NUMBERS_AS_TEXT, Engine
+from comity.steps.engines.postgresql_records import (
+    BINARY_TYPES,
+    FetchBinary,
+    RecordFields,
+    build_records_sql,
+    iter_record_batches,
+)
 from comity.steps.engines.postgresql_values import parse_values
 from comity.steps.tables.arrow import pa, pc
 from comity.steps.tables.duckdb_types import TYPE_MARKERS_KEY
 from comity.steps.tables.formats import build_unwritable_error
 from comity.steps.tables.stable_types import UNCONSTRAINED_DECIMAL, with_stable_types
 
-_Rows: TypeAlias = list[tuple[Any, ...]]
-_OpenCursor: TypeAlias = Callable[[str], AbstractContextManager[Callable[[int], _Rows]]]
-"""Starts a query, and yields a function that fetches its next rows, up to a given number."""
-
-_TEXT_TYPES: Final = ("text", "character varying")
-"""The types that are selected as they are, which saves escaping and parsing each of their characters."""
+_CAST_TO_TEXT: Final = ("text", "character varying", "numeric", "uuid", "json", "jsonb")
+"""The types for which a cast gives the text that the server would send. For some others, such as `inet`, it doesn't."""
 _FIXED_TYPES: Final = {
     "boolean": pa.bool_(),
     "smallint": pa.int16(),
@@ -69,16 +69,6 @@ _ARRAY_PROFILE: Final = (
 )
 """The aggregates that count the arrays whose indexes don't start at 1, and find the fewest and most dimensions."""
 _ENUM_LABELS_SQL: Final = "select enumlabel from pg_enum where enumtypid = {number} order by enumsortorder"
-_CHUNK_CHARS: Final = 16 * 2**20
-"""The amount of text to parse at a time. It keeps a batch of wide rows far below Arrow's limit of 2 GiB per array."""
-_FETCH_CHARS: Final = 2 * 2**20
-"""The amount of text to fetch at a time. The server buffers a fetch, and by default spills it to disk beyond 4 MB."""
-_FIRST_FETCH_ROWS: Final = 32
-"""The number of rows to fetch while their size is unknown, which is safe even if each has a megabyte."""
-_FETCH_GROWTH: Final = 8
-"""The factor by which a fetch may exceed the previous one, whose few rows may have been unusually short."""
-_FETCH_ROWS_MAX: Final = 10_000
-"""Larger fetches are no faster, and take more memory if the rows suddenly become longer."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,15 +94,26 @@ class _ColumnPlan:
     value_type: Any
     dimensions: int = 0
     labels: Any = None
-    is_text: bool = False
+
+    @property
+    def is_binary(self) -> bool:
+        return not self.dimensions and self.value_type.id in BINARY_TYPES
 
 
 def open_postgresql_reader(
-    engine: Engine, rows: str, columns: Sequence[DeclaredColumn], open_cursor: _OpenCursor
+    engine: Engine,
+    rows: str,
+    columns: Sequence[DeclaredColumn],
+    fetch_binary: FetchBinary,
+    encoding: str,
 ) -> Any:
-    """Return an Arrow batch reader over the table expression `rows`. Read it within the current transaction."""
+    """Return an Arrow batch reader over the table expression `rows`. Read it within the current transaction.
+
+    Args:
+        encoding: The Python codec for the connection's text.
+    """
     plans = _plan_columns(engine, rows, columns)
-    empty = _parse_columns(plans, [pa.array([], pa.string())] * len(plans))
+    empty = _parse_columns(plans, RecordFields(b"", [], encoding))
     # Composite values and XML are read as text. The marker lets the checks for nested data see that they have fields.
     markers = {
         column.name: ["JSON"]
@@ -125,9 +126,9 @@ def open_postgresql_reader(
     for position, column in enumerate(columns):
         if column.type_name == "numeric" and schema.types[position] == pa.string():
             schema = schema.set(position, schema.field(position).with_metadata(NUMBERS_AS_TEXT))
-    sql = f"select {_build_select_list(plans)} from {rows} comity_rows"
-    parts = (_split_rows(chunk, plans) for chunk in _iter_chunks(open_cursor, sql))
-    batches = (_parse_columns(plans, texts) for texts in _combine_parts(parts))
+    fields = [_build_field_sql(column, plan) for column, plan in zip(columns, plans, strict=True)]
+    records = iter_record_batches(fetch_binary, build_records_sql(fields, rows), encoding)
+    batches = map(partial(_parse_columns, plans), records)
     return pa.RecordBatchReader.from_batches(schema, batches)
 
 
@@ -171,8 +172,6 @@ def _plan_columns(engine: Engine, rows: str, columns: Sequence[DeclaredColumn]) 
         profile = profiles.get(column.name, [0])
         if column.type_name.endswith("[]"):
             plans.append(_plan_array(engine, rows, column, profile))
-        elif column.type_name in _TEXT_TYPES:
-            plans.append(_ColumnPlan(column.name, name, pa.string(), is_text=True))
         elif "." in column.type_name and (labels := _fetch_enum_labels(engine, column)):
             enum_type = pa.dictionary(pa.int32(), pa.string(), ordered=True)
             plans.append(_ColumnPlan(column.name, name, enum_type, labels=pa.array(labels, pa.string())))
@@ -251,97 +250,24 @@ def _find_session_time_zone(engine: Engine) -> str:
         return "UTC"
 
 
-def _build_select_list(plans: Sequence[_ColumnPlan]) -> str:
-    """Return the SQL for each text column, followed by one string with all other columns, if there are any."""
-    selected = [plan.expression for plan in plans if plan.is_text]
-    if others := [plan.expression for plan in plans if not plan.is_text]:
-        # The nulls separate the row's parentheses from its first and last values.
-        selected.append(f"row(null, {', '.join(others)}, null)::text")
-    return ", ".join(selected)
+def _build_field_sql(column: DeclaredColumn, plan: _ColumnPlan) -> str:
+    """Return the SQL for a column's values in binary, or as the text that the server would send."""
+    if plan.is_binary:
+        return f"{plan.expression}::bigint" if column.type_name == "oid" else plan.expression
+    if plan.dimensions or column.type_name in _CAST_TO_TEXT:
+        return f"{plan.expression}::text"
+    # `is null` would also be true for a composite value whose fields are all null.
+    return f"case num_nulls({plan.expression}) when 0 then concat({plan.expression}) end"
 
 
-def _iter_chunks(open_cursor: _OpenCursor, sql: str) -> Iterator[_Rows]:
-    """Yield a query's rows of strings. The size of the rows in each fetch determines how many are fetched next."""
-    count = _FIRST_FETCH_ROWS
-    with open_cursor(sql) as fetch:
-        while rows := fetch(count):
-            size = _count_characters(rows)
-            fitting_rows = _FETCH_CHARS * len(rows) // max(size, 1)
-            count = min(max(fitting_rows, 1), _FETCH_GROWTH * len(rows), _FETCH_ROWS_MAX)
-            yield from _halve_until_small(rows, size)
-
-
-def _count_characters(rows: _Rows) -> int:
-    cells: Iterator[str | None] = chain.from_iterable(rows)
-    return sum(map(len, filter(None, cells)))
-
-
-def _halve_until_small(rows: _Rows, size: int) -> Iterator[_Rows]:
-    if size <= _CHUNK_CHARS or len(rows) == 1:
-        yield rows
-        return
-    middle = len(rows) // 2
-    for half in (rows[:middle], rows[middle:]):
-        yield from _halve_until_small(half, _count_characters(half))
-
-
-def _split_rows(rows: _Rows, plans: Sequence[_ColumnPlan]) -> list[Any]:
-    """Convert rows with the columns of `_build_select_list` to one Arrow string array for each plan."""
-    selected = list(zip(*rows, strict=True))
-    other_count = sum(not plan.is_text for plan in plans)
-    others = iter(_split_cells(selected.pop(), other_count) if other_count else ())
-    texts = (pa.array(values, pa.string()) for values in selected)
-    return [next(texts if plan.is_text else others) for plan in plans]
-
-
-def _combine_parts(parts: Iterator[list[Any]]) -> Iterator[list[Any]]:
-    """Concatenate the columns of several fetches, because each batch has a fixed cost, such as a snapshot check."""
-    pending: list[list[Any]] = []
-    rows = 0
-    size = 0
-    for columns in parts:
-        pending.append(columns)
-        rows += len(columns[0])
-        size += sum(column.get_total_buffer_size() for column in columns)
-        if rows >= BATCH_ROWS or size >= _CHUNK_CHARS:
-            yield _drain_parts(pending)
-            rows = 0
-            size = 0
-    if pending:
-        yield _drain_parts(pending)
-
-
-def _drain_parts(parts: list[list[Any]]) -> list[Any]:
-    columns = [pa.concat_arrays(arrays) for arrays in zip(*parts, strict=True)]
-    parts.clear()
-    return columns
-
-
-def _split_cells(lines: Sequence[str], column_count: int) -> list[Any]:
-    """Split rows into one Arrow string array per column. A row's text is CSV, except that backslashes are doubled."""
-    csv: Any = importlib.import_module("pyarrow.csv")
-    data = "\n".join(lines).replace("\\\\", "\\").encode()
-    names = list(map(str, range(column_count + 2)))
-    table = csv.read_csv(
-        pa.BufferReader(data),
-        csv.ReadOptions(column_names=names, block_size=len(data) + 1, use_threads=False),
-        csv.ParseOptions(newlines_in_values=True),
-        csv.ConvertOptions(
-            column_types=dict.fromkeys(names, pa.string()),
-            include_columns=names[1:-1],
-            null_values=[""],
-            strings_can_be_null=True,
-            quoted_strings_can_be_null=False,
-        ),
-    )
-    return [column.combine_chunks() for column in table.columns]
-
-
-def _parse_columns(plans: Sequence[_ColumnPlan], columns: Sequence[Any]) -> Any:
+def _parse_columns(plans: Sequence[_ColumnPlan], fields: RecordFields) -> Any:
     arrays: list[Any] = []
-    for plan, texts in zip(plans, columns, strict=True):
+    for plan in plans:
         try:
-            arrays.append(_parse_column(plan, texts))
+            if plan.is_binary:
+                arrays.append(fields.read_values(plan.value_type))
+            else:
+                arrays.append(_parse_column(plan, fields.read_texts()))
         except (pa.ArrowException, ValueError, OverflowError):
             message = (
                 f"Column {plan.name!r} contains a value that doesn't fit the Arrow type {plan.value_type}."

@@ -9,10 +9,10 @@ from __future__ import annotations
 import importlib
 import io
 import re
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import UTC, date, datetime
-from functools import cache
+from functools import cache, partial
 from typing import Any, Final
 
 from comity.node.client.step_schemas import DatasetLocation
@@ -42,6 +42,13 @@ _NAME_BYTES_MAX: Final = 63
 """The server truncates longer names, so two different names could refer to the same table."""
 _VERSION_MIN: Final = 120_000
 """PostgreSQL 12 supports every statement in this module. Redshift reports itself as version 8."""
+_READER_SETTINGS: Final = {
+    # Otherwise, the scan of a large table would start where an earlier one stopped, such as that of a sample.
+    "synchronize_seqscans": "off",
+    # The planner overestimates the padding of `build_records_sql`, and would compile the query for no gain.
+    "jit": "off",
+}
+_BYTEA_OID: Final = 17
 _IN_TRANSACTION: Final = 2
 """The status of a connection whose transaction is open and hasn't failed."""
 _DIGITS_MAX: Final = 76
@@ -297,14 +304,20 @@ class PostgreSQLEngine(Engine):
                     cursor.adapters.register_loader(name, _build_infinity_loader(name, finite_loader))
             yield cursor
 
-    def _execute(self, sql: str) -> tuple[Any, list[tuple[Any, ...]]]:
+    def _execute(self, sql: str, *, is_binary: bool = False) -> tuple[Any, list[tuple[Any, ...]]]:
         """Execute SQL and return the cursor's column description and the result rows.
 
         The statement is never prepared, because a prepared statement would remain in the user's session.
         """
         with self._open_cursor() as cursor:
+            options: dict[str, bool] = {}
+            if hasattr(cursor, "pgresult"):
+                options = {"prepare": False, "binary": True} if is_binary else {"prepare": False}
+            elif is_binary:
+                # psycopg 2 would otherwise decode the bytes as text.
+                cursor.string_types = {_BYTEA_OID: importlib.import_module("psycopg2.extensions").BYTES}
             try:
-                cursor.execute(sql, **({"prepare": False} if hasattr(cursor, "pgresult") else {}))
+                cursor.execute(sql, **options)
             except Exception as exc:
                 diagnostics: Any = getattr(exc, "diag", None)
                 is_row_security = getattr(diagnostics, "source_function", "") == "check_enable_rls"
@@ -589,16 +602,19 @@ class PostgreSQLEngine(Engine):
         return self.build_regex_match_sql(text, escaped if encoding == "UTF8" else f"{escaped}|{_NON_ASCII}")
 
     def iter_row_batches(self, sql: str) -> Iterator[list[tuple[Any, ...]]]:
-        with self._open_server_cursor(sql) as fetch:
-            while batch := fetch(BATCH_ROWS):
-                yield batch
+        return self._iter_fetches(sql, min(BATCH_ROWS, self.batch_rows_max))
 
-    @contextmanager
-    def _open_server_cursor(self, sql: str) -> Generator[Callable[[int], list[tuple[Any, ...]]]]:
-        """Yield a function that fetches a query's next rows, up to a given number."""
-        self._execute(f"declare {(cursor := generate_temp_name())} no scroll cursor with hold for {sql}")
+    def _iter_fetches(
+        self, sql: str, count: int, *, is_binary: bool = False
+    ) -> Iterator[list[tuple[Any, ...]]]:
+        """Yield a query's rows, `count` at a time. With `is_binary`, all of its columns must be `bytea`."""
+        cursor = generate_temp_name()
+        self._execute(
+            f"declare {cursor} {'binary ' if is_binary else ''}no scroll cursor with hold for {sql}"
+        )
         try:
-            yield lambda count: self._execute(f"fetch {min(count, self.batch_rows_max)} from {cursor}")[1]
+            while batch := self._execute(f"fetch {count} from {cursor}", is_binary=is_binary)[1]:
+                yield batch
         finally:
             # In a held snapshot, the savepoint may already have closed it, and an error would fail the next read.
             if not self._holds_snapshot:
@@ -632,9 +648,15 @@ class PostgreSQLEngine(Engine):
             DeclaredColumn(column.name, types[column.name], column.type_code, column.precision, column.scale)
             for column in description
         ]
-        # Otherwise, the scan of a large table would start where an earlier one stopped, such as that of a sample.
-        self._apply_local_settings(TEXT_FORMAT_SETTINGS | {"synchronize_seqscans": "off"})
-        return open_postgresql_reader(self, rows, columns, self._open_server_cursor)
+        self._apply_local_settings(TEXT_FORMAT_SETTINGS | _READER_SETTINGS)
+        fetch_binary = partial(self._iter_fetches, is_binary=True)
+        return open_postgresql_reader(self, rows, columns, fetch_binary, self._get_client_encoding())
+
+    def _get_client_encoding(self) -> str:
+        """Return the Python codec with which the driver decodes text."""
+        if hasattr(self.connection, "row_factory"):
+            return str(self.connection.info.encoding)
+        return str(importlib.import_module("psycopg2.extensions").encodings[self.connection.encoding])
 
     def _apply_local_settings(self, settings: Mapping[str, str]) -> None:
         """Change server settings for the rest of the current transaction."""

@@ -22,7 +22,7 @@ from comity.node.client import PermittedOutput
 from comity.steps.agent_queries.column_types import ExtractTypeConverter
 from comity.steps.agent_queries.sandbox import Sandbox
 from comity.steps.enforcement.restriction import iter_nested_columns
-from comity.steps.engines import postgresql_rows
+from comity.steps.engines import postgresql_records
 from comity.steps.engines.connections import open_table
 from comity.steps.engines.python_types import convert_engine_tables
 from comity.steps.engines.reading import load_and_measure_partition, load_comparison_sample
@@ -149,7 +149,8 @@ def test_postgresql_values_without_an_arrow_type_are_text(warehouse, kind, texts
 
 
 def test_random_strings_survive_batch_boundaries(warehouse, monkeypatch):
-    monkeypatch.setattr(postgresql_rows, "_CHUNK_CHARS", 100)
+    monkeypatch.setattr(postgresql_records, "_FETCH_ROWS", 7)
+    monkeypatch.setattr(postgresql_records, "_BATCH_BYTES", 100)
     rng = random.Random(113)
     rows = []
     for _ in range(500):
@@ -166,25 +167,67 @@ def test_random_strings_survive_batch_boundaries(warehouse, monkeypatch):
     assert [tuple(row.values()) for row in table.to_pylist()] == rows
 
 
-def test_long_rows_are_fetched_a_few_at_a_time(warehouse, monkeypatch):
-    fetched = []
-    split_rows = postgresql_rows._split_rows
-    monkeypatch.setattr(
-        postgresql_rows,
-        "_split_rows",
-        lambda rows, plans: fetched.append(len(rows)) or split_rows(rows, plans),
+def test_long_rows_are_fetched_a_few_at_a_time_even_after_short_ones(driver_warehouse, monkeypatch):
+    monkeypatch.setattr(postgresql_records, "_FETCH_ROWS", 20)
+    monkeypatch.setattr(postgresql_records, "_BATCH_BYTES", 1)
+    driver_warehouse.run(
+        "create table {s}.t as select n, repeat('x', n / 101 * 20000) as x from generate_series(1, 120) n"
     )
-    monkeypatch.setattr(postgresql_rows, "_FETCH_CHARS", 4000)
-    warehouse.run("create table {s}.t as select n, repeat('x', 1000) as x from generate_series(1, 100) n")
 
-    table = read_table(warehouse.table("t"))
+    table = read_table(driver_warehouse.table("t"))
 
-    assert table["n"].to_pylist() == list(range(1, 101))
-    assert max(fetched[1:]) == 3
+    assert table["n"].to_pylist() == list(range(1, 121))
+    assert [len(chunk) for chunk in table["x"].chunks] == [20] * 5 + [2] * 10
+
+
+def test_binary_values_equal_the_parsed_text_of_array_items(driver_warehouse):
+    times = ["infinity", "-infinity", "4713-01-01 BC", "1999-12-31 23:59:59.999999", "294000-01-01"]
+    for kind, texts in {
+        "date": [*times, "5874897-12-31"],
+        "timestamp": times,
+        "timestamptz": times,
+        "real": ["0.1", "-0", "1e-45", "-Infinity"],
+        "oid": ["4294967295"],
+    }.items():
+        create_column(driver_warehouse, kind, *map(repr, texts))
+        driver_warehouse.run(
+            "alter table {s}.t add items " + kind + "[]", "update {s}.t set items = array[x]"
+        )
+
+        table = read_table(driver_warehouse.table("t")).combine_chunks()
+
+        assert table["x"].chunk(0).equals(table["items"].chunk(0).flatten()), kind
+
+
+def test_timestamp_beyond_the_range_of_arrow_is_refused(warehouse):
+    create_column(warehouse, "timestamp", "'294276-12-31'")
+
+    with pytest.raises(UnwritableError) as raised:
+        read_table(warehouse.table("t"))
+
+    assert raised.value.cause.code == "column_not_writable"
+
+
+def test_composite_value_with_only_null_fields_is_not_null(warehouse):
+    warehouse.run("create type {s}.pair as (a int, b text)")
+    create_column(warehouse, "{s}.pair", "'(,)'")
+
+    assert read_table(warehouse.table("t"))["x"].to_pylist() == ["(,)", None]
+
+
+@pytest.mark.parametrize("driver", ["psycopg2", "psycopg"])
+def test_text_is_decoded_with_the_encoding_of_the_connection(warehouse, driver):
+    create_column(warehouse, "text", "'Zoë'", "''")
+    with warehouse.connection() as connection:
+        address = connection.dsn
+    connect = import_module(driver).connect
+    latin = replace(warehouse, connection=lambda: closing(connect(address, client_encoding="LATIN1")))
+
+    assert read_table(latin.table("t"))["x"].to_pylist() == ["Zoë", "", None]
 
 
 def test_reading_a_sample_does_not_change_the_order_of_the_rows(monkeypatch):
-    monkeypatch.setattr(postgresql_rows, "BATCH_ROWS", 20_000)
+    monkeypatch.setattr(postgresql_records, "BATCH_ROWS", 20_000)
     # The server shares scans only of tables that are larger than a quarter of its buffers.
     with run_postgresql("UTC", "-c shared_buffers=1MB") as url, open_engine(url) as engine:
         engine.connection.readonly = False

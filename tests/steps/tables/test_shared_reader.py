@@ -49,7 +49,6 @@ READERS = {
     "steps/tables/stable_types.py": "decodes only an Arrow schema from a table's metadata",
     "steps/agent_queries/sandbox.py": "DuckDB reads the extracts that Comity has written",
     "steps/agent_queries/table_schema.py": "DuckDB reads the extracts that Comity has written",
-    "steps/engines/postgresql_rows.py": "parses the rows that a database server has formatted, not a file",
     "steps/dbt/discovery.py": "the first line of a seed, as dbt reads it",
 }
 
