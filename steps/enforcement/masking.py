@@ -11,6 +11,7 @@ import contextlib
 import hashlib
 import json
 import math
+import random
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
@@ -65,7 +66,7 @@ from comity.steps.tables.arrow import Table, pa, pc, redact_errors
 from comity.steps.tables.csv_cells import get_id_column, with_empty_cells_as_null
 from comity.steps.tables.formats import UnwritableError, as_sentence, build_unwritable_error
 from comity.steps.tables.infinite_dates import replace_infinite_dates
-from comity.steps.tables.pandas_types import decode_dictionary
+from comity.steps.tables.pandas_types import STRING_TYPES, concatenate_string_bytes, decode_dictionary
 from comity.steps.tables.subjects import ROUNDED_IDS_PROBLEM, has_rounded_ids
 
 PSEUDONYM_BYTES: Final = 16
@@ -79,10 +80,14 @@ _CANONICAL: Final = "^([!-*,/-~-]*|[!-~]*[!-*,/:-df-~][!-~]*)$"
 
 Such a string either has neither `.` nor `+`, or has a character that no float contains.
 """
+_PLAIN_ID_CHARACTERS: Final = bytes(range(ord("!"), ord("~") + 1)).translate(None, b".+")
+"""The characters of the first alternative in `_CANONICAL`."""
 _FALSE_FLAG_VALUES: Final = frozenset({"", "0", "f", "false", "n", "no"})
 _YEARS: Final = range(1, 10_000)
 _HASH_BATCH: Final = 8_192
 """The number of strings to hash at a time, chosen so that they stay in the CPU cache."""
+_REPEAT_SAMPLE: Final = 2_048
+"""The number of values in which to look for a repeat. A batch with every value twice would show about 30."""
 _SHA256_BLOCK_BYTES: Final = 64
 """The block size of SHA-256."""
 _HASH_TYPE: Final = f"S{LIST_HASH_BYTES}"
@@ -274,9 +279,21 @@ def _retype_empty_column(column: Any, obligation: ColumnObligation) -> Any:
 def _apply_replacement(column: Any, obligation: ColumnObligation, values: PermitValues) -> Any:
     if obligation.code == FIXED:
         return pa.repeat(get_mask_value(decode_dictionary(column).type, obligation), len(column))
+    if obligation.code == PSEUDONYM and _has_few_repeats(column):
+        # Finding the distinct values would cost more than it saves.
+        return replace_values(column.combine_chunks(), obligation, values)
     return _map_distinct_values(
         column, obligation, lambda distinct: replace_values(distinct, obligation, values)
     )
+
+
+def _has_few_repeats(column: Any) -> bool:
+    """Check whether a large column of strings or integers has no repeat in a sample."""
+    if len(column) <= _HASH_BATCH or not (column.type in STRING_TYPES or pa.types.is_integer(column.type)):
+        return False
+    # Evenly spaced positions would miss both neighbors and cycles.
+    positions = random.Random(0).sample(range(len(column)), _REPEAT_SAMPLE)  # noqa: S311  # not a secret
+    return len(pc.unique(column.take(positions))) == _REPEAT_SAMPLE
 
 
 def get_mask_value(kind: Any, obligation: ColumnObligation) -> Any:
@@ -507,11 +524,17 @@ def _canonicalize_values(distinct: Any, obligation: ColumnObligation) -> list[by
         raise build_invalid_column_error(obligation, f"it {ROUNDED_IDS_PROBLEM}")
     if pa.types.is_integer(distinct.type):
         distinct = distinct.cast(pa.string())
-    if _is_text(distinct.type) and pc.all(pc.match_substring_regex(distinct, _CANONICAL)).as_py():
+    if _is_text(distinct.type) and _is_canonical(distinct):
         # Fast path, because most identifiers are already canonical.
         texts: list[bytes | None] = distinct.cast(pa.large_binary()).to_numpy(zero_copy_only=False).tolist()
         return texts
     return [_canonicalize_value(value, obligation).encode() for value in distinct.to_pylist()]
+
+
+def _is_canonical(texts: Any) -> bool:
+    if not concatenate_string_bytes(texts).translate(None, _PLAIN_ID_CHARACTERS):
+        return True
+    return bool(pc.all(pc.match_substring_regex(texts, _CANONICAL)).as_py())
 
 
 def _canonicalize_value(value: object, obligation: ColumnObligation) -> str:
@@ -553,8 +576,10 @@ def _compute_pseudonyms(texts: Sequence[bytes | None], key: bytes) -> Any:
     hashed = pa.Array.from_buffers(pa.binary(2 * PSEUDONYM_BYTES), len(texts), [None, digits]).cast(
         pa.string()
     )
-    has_value = pa.array(list(map(bool, texts)), pa.bool_())
-    return pc.if_else(has_value, pc.binary_join_element_wise("p_", hashed, ""), None)
+    pseudonyms = pc.binary_join_element_wise("p_", hashed, "")
+    if all(texts):
+        return pseudonyms
+    return pc.if_else(pa.array(list(map(bool, texts)), pa.bool_()), pseudonyms, None)
 
 
 def _truncate_date(value: object, obligation: ColumnObligation) -> int | str | None:

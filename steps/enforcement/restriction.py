@@ -69,7 +69,12 @@ from comity.steps.tables.duckdb_types import read_type_markers
 from comity.steps.tables.formats import UnwritableError, build_unwritable_error
 from comity.steps.tables.frame_layout import flatten_frame, read_layout, with_layout
 from comity.steps.tables.leaves import list_leaf_types, map_leaves
-from comity.steps.tables.pandas_types import STRING_TYPES, decode_dictionary, strip_sensitive_metadata
+from comity.steps.tables.pandas_types import (
+    STRING_TYPES,
+    decode_dictionary,
+    may_contain_any,
+    strip_sensitive_metadata,
+)
 from comity.steps.tables.parquet_batches import ParquetTable, to_batch_reader
 from comity.steps.tables.parquet_types import (
     is_interval,
@@ -727,7 +732,7 @@ def _iter_columns_with_json_keys(table: Table, withheld: Sequence[str]) -> Itera
         return
     field = rf'(?is)^\s*[\[{{].*"({"|".join(map(re.escape, withheld))})"\s*:\s*[^n\s]'
     for name in table.column_names:
-        if table.column(name).type not in STRING_TYPES:
+        if table.column(name).type not in STRING_TYPES or not may_contain_any(table.column(name), b'"'):
             continue
         if pc.any(pc.match_substring_regex(table.column(name).cast(pa.large_string()), field)).as_py():
             yield name

@@ -34,7 +34,7 @@ from comity.steps.tables.data_frames import ARROW, POLARS, RELATION, convert_to_
 from comity.steps.tables.duckdb_types import is_duckdb_relation
 from comity.steps.tables.formats import build_unwritable_error, is_spark_batch_frame, is_spark_class, is_table
 from comity.steps.tables.json_values import collect_json_values
-from comity.steps.tables.pandas_types import ARROW_ERRORS
+from comity.steps.tables.pandas_types import ARROW_ERRORS, concatenate_string_bytes
 from comity.steps.tables.parquet_batches import ParquetTable
 from comity.steps.tables.table_inspection import (
     InspectedTable,
@@ -315,15 +315,6 @@ def normalize_to_strings(cells: Any) -> Any:
         texts = pc.replace_substring_regex(texts, r"^(-?\d+)\.0$", r"\1")
     is_non_empty = pc.not_equal(pc.binary_length(texts), 0)
     return texts if pc.all(is_non_empty).as_py() else texts.filter(is_non_empty)
-
-
-def concatenate_string_bytes(texts: Any) -> bytes:
-    """Return the concatenated bytes of an Arrow string array, which are much faster to search than each string."""
-    if not len(texts):
-        return b""
-    _, offsets, data = texts.buffers()
-    first, end = np.frombuffer(offsets, "int64")[[texts.offset, texts.offset + len(texts)]]
-    return bytes((data or b"")[int(first) : int(end)])
 
 
 def _normalize_for_string_cast(cells: Any) -> Any:

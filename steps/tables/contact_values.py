@@ -23,7 +23,6 @@ from comity.steps.tables.arrow import pa, pc, redact_errors
 from comity.steps.tables.card_numbers import CardNumberCounter
 from comity.steps.tables.column_values import (
     LazyColumn,
-    concatenate_string_bytes,
     is_number_or_time,
     iter_in_memory_columns,
     iter_leaf_arrays,
@@ -40,6 +39,7 @@ from comity.steps.tables.contact_patterns import (
     find_json_keys,
     normalize_contact_value,
 )
+from comity.steps.tables.pandas_types import concatenate_string_bytes
 from comity.steps.tables.text_bytes import TextBytes
 
 SAMPLE_CELLS: Final = 1_000

@@ -18,7 +18,7 @@ from comity.steps.tables import csv_cells
 from comity.steps.tables.arrow import Table, pa, pc, redact_errors, serialize_table, summarize_csv
 from comity.steps.tables.batches import EVEN_BATCH_ROWS, BatchedTable, iter_even_batches
 from comity.steps.tables.open_file import READ_CHUNK_BYTES, OpenFile
-from comity.steps.tables.pandas_types import STRING_TYPES, decode_dictionary
+from comity.steps.tables.pandas_types import STRING_TYPES, decode_dictionary, may_contain_any
 
 _PANDAS_CHUNK_CELLS: Final = 100_000
 """The number of cells that pandas formats together. It omits the time from durations if all of them are whole days."""
@@ -124,9 +124,7 @@ def format_column(batch: Table, name: str) -> Any:
 
 
 def quote_texts(texts: Any) -> Any:
-    _, offsets, data = texts.buffers()
-    start, end = np.frombuffer(offsets, "int64")[[texts.offset, texts.offset + len(texts)]]
-    if b'"' in bytes((data or b"")[int(start) : int(end)]):
+    if may_contain_any(texts, b'"'):
         texts = pc.replace_substring(texts, '"', '""')
     quote, separator = (pa.scalar(text, pa.large_string()) for text in ('"', ""))
     return pc.binary_join_element_wise(quote, texts, quote, separator)
@@ -136,7 +134,7 @@ def _format_floats(numbers: Any) -> Any:
     """Format floats as Python does, except that NaN is capitalized."""
     texts = numbers.cast(pa.string())
     is_whole = pc.equal(numbers, pc.trunc(numbers))
-    texts = pc.if_else(is_whole, pc.binary_join_element_wise(texts, ".0", ""), texts)
+    texts = pc.binary_join_element_wise(texts, pc.if_else(is_whole, ".0", ""), "")
     sizes = np.abs(numbers.fill_null(0).to_numpy())
     low, high = _POSITIONAL_FLOATS
     is_unusual = pa.array(~((sizes == 0) | ((sizes >= low) & (sizes < high))))
@@ -206,8 +204,12 @@ class CsvTable:
 
 def _find_last_row_end(data: bytes) -> int:
     """Return the position after the last complete row, or 0. Comity writes quotes only in pairs."""
-    quotes = np.flatnonzero(np.frombuffer(data, "uint8") == ord('"'))
+    is_quote = np.frombuffer(data, "uint8") == ord('"')
     end = data.rfind(b"\n")
+    if end < 0 or np.count_nonzero(is_quote[:end]) % 2 == 0:
+        return end + 1
+    # That line break is inside a quoted cell.
+    quotes = np.flatnonzero(is_quote)
     while end >= 0 and (before := int(quotes.searchsorted(end))) % 2:
         end = data.rfind(b"\n", 0, quotes[before - 1])
     return end + 1

@@ -38,7 +38,15 @@ import numpy as np
 
 from comity.steps.tables import duckdb_types
 from comity.steps.tables.formats import FileFormatError, build_unwritable_error
-from comity.steps.tables.pandas_types import STRING_TYPES, convert_to_pandas, decode_dictionary, pa, pc, pd
+from comity.steps.tables.pandas_types import (
+    STRING_TYPES,
+    convert_to_pandas,
+    decode_dictionary,
+    may_contain_any,
+    pa,
+    pc,
+    pd,
+)
 
 arrow_csv: Any = importlib.import_module("pyarrow.csv")
 
@@ -620,6 +628,8 @@ def format_decimals(column: Any) -> Any:
     texts = column.cast(pa.large_string())
     if isinstance(texts, pa.ChunkedArray):
         texts = texts.combine_chunks()
+    if not may_contain_any(texts, b"Ee"):
+        return texts
     has_exponent = pc.or_(pc.match_substring(texts, "E"), pc.match_substring(texts, "e")).fill_null(
         fill_value=False
     )

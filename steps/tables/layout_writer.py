@@ -10,8 +10,6 @@ import codecs
 from collections.abc import Collection, Iterator, Sequence
 from typing import Any, Final
 
-import numpy as np
-
 from comity.node.client.file_layout import QUOTED_EMPTY, FileLayout, LayoutColumn, is_encodable
 from comity.steps.tables import csv_batches, csv_cells
 from comity.steps.tables.arrow import Table, pa, pc, redact_errors
@@ -25,7 +23,12 @@ from comity.steps.tables.layout_values import (
     has_any,
     is_date_type,
 )
-from comity.steps.tables.pandas_types import STRING_TYPES, decode_dictionary
+from comity.steps.tables.pandas_types import (
+    STRING_TYPES,
+    concatenate_string_bytes,
+    decode_dictionary,
+    may_contain_any,
+)
 
 _LINE_ENDINGS: Final = {"lf": "\n", "crlf": "\r\n"}
 _SKIPPED_LINE: Final = r"^([ \t]+|\\\.)$"
@@ -136,6 +139,9 @@ class LayoutWriter:
         elif pa.types.is_boolean(kind) and not self._is_untyped:
             texts = pc.if_else(column, layout.true, layout.false)
             is_text = False
+        elif pa.types.is_integer(kind):
+            texts = column.cast(pa.large_string())
+            is_text = False
         elif kind in STRING_TYPES or (self._is_untyped and not pa.types.is_decimal(kind)):
             texts = column.cast(pa.large_string())
             is_text = not self._is_untyped and name not in self._numbers
@@ -201,7 +207,7 @@ class LayoutWriter:
         marks = [layout.separator, '"', "\r", "\n"]
         masks: list[Any] = []
         # Searching all characters at once is many times quicker than searching each value.
-        characters = _read_characters(texts)
+        characters = concatenate_string_bytes(texts)
         for mark in marks:
             if mark.encode() in characters:
                 # Without quoting, a quote is an ordinary character, unless it starts a value.
@@ -235,8 +241,9 @@ def _spell_as_in_stores(column: Any, name: str) -> tuple[Any, bool]:
     cells = csv_batches.format_column(pa.table([column], names=[name]), name).cast(pa.large_string())
     if isinstance(cells, pa.ChunkedArray):
         cells = cells.combine_chunks()
-    cells = pc.if_else(column.is_valid(), cells, None)
-    if not has_any(pc.starts_with(cells, '"')):
+    if column.null_count:
+        cells = pc.if_else(column.is_valid(), cells, None)
+    if not (may_contain_any(cells, b'"') and has_any(pc.starts_with(cells, '"'))):
         return cells, False
     return pc.replace_substring(pc.utf8_slice_codeunits(cells, 1, -1), '""', '"'), True
 
@@ -244,9 +251,4 @@ def _spell_as_in_stores(column: Any, name: str) -> tuple[Any, bool]:
 def _read_characters(texts: Any) -> bytes:
     """Return the values of a `large_string` array, joined without a separator."""
     # A null's slot may still contain characters.
-    texts = texts.drop_null()
-    _, offsets, data = texts.buffers()
-    if not len(texts) or data is None:
-        return b""
-    start, end = np.frombuffer(offsets, "int64")[[texts.offset, texts.offset + len(texts)]]
-    return bytes(data[int(start) : int(end)])
+    return concatenate_string_bytes(texts.drop_null())

@@ -259,6 +259,28 @@ def strip_sensitive_metadata(table: Any) -> Any:
     return table.replace_schema_metadata(metadata or None)
 
 
+def concatenate_string_bytes(texts: Any) -> bytes:
+    """Return the concatenated bytes of a column of strings, which are much faster to search than each string.
+
+    The result may include leftover bytes in the place of a null.
+    """
+    if isinstance(texts, pa.ChunkedArray):
+        return b"".join(map(concatenate_string_bytes, texts.chunks))
+    if not len(texts):
+        return b""
+    if texts.type not in (pa.large_string(), pa.large_binary()):
+        texts = texts.cast(pa.large_binary())
+    _, offsets, data = texts.buffers()
+    bounds = pa.Array.from_buffers(pa.int64(), len(texts) + 1, [None, offsets], offset=texts.offset)
+    return bytes((data or b"")[bounds[0].as_py() : bounds[-1].as_py()])
+
+
+def may_contain_any(texts: Any, characters: bytes) -> bool:
+    """Check quickly for some ASCII characters, so that a search of each string can be skipped if none occurs."""
+    data = concatenate_string_bytes(texts)
+    return any(character in data for character in characters)
+
+
 def decode_dictionary(column: Any) -> Any:
     """Decode a dictionary-encoded column to its plain values. Other columns are returned unchanged."""
     if isinstance(column, pa.ChunkedArray) and has_special_categories(column.type):

@@ -17,7 +17,7 @@ from comity.libraries.data_subjects.subject_index import (
 )
 from comity.steps.tables.arrow import Table, pa, pc, redact_errors
 from comity.steps.tables.formats import build_unwritable_error
-from comity.steps.tables.pandas_types import STRING_TYPES, decode_dictionary
+from comity.steps.tables.pandas_types import STRING_TYPES, decode_dictionary, may_contain_any
 
 NOT_INDEXED: Final = "subjects_not_indexed"
 ROUNDED_IDS_PROBLEM: Final = (
@@ -39,6 +39,8 @@ def has_rounded_ids(column: Any) -> bool:
     if column.type not in (*STRING_TYPES, pa.string_view()):
         return False
     texts = column.cast(pa.large_string())
+    if not may_contain_any(texts, b".,eE"):
+        return False
     candidates = texts.filter(pc.match_substring_regex(texts, _LARGE_FLOAT_TEXT))
     return any(map(is_possibly_rounded, candidates.to_pylist()))
 
