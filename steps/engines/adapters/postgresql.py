@@ -638,6 +638,12 @@ class PostgreSQLEngine(Engine):
         self._apply_local_settings(dict(zip(settings, previous_values, strict=True)))
         return [(digest, int(count)) for digest, count in groups]
 
+    def load_rows_for_hashing(self, rows: str) -> Any:
+        from comity.steps.engines.postgresql_hashing import load_table_for_hashing
+
+        table = load_table_for_hashing(self, rows)
+        return super().load_rows_for_hashing(rows) if table is None else table
+
     def open_row_reader(self, rows: str) -> Any:
         from comity.steps.engines.postgresql_rows import DeclaredColumn, open_postgresql_reader
         from comity.steps.engines.postgresql_values import TEXT_FORMAT_SETTINGS
