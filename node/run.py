@@ -698,10 +698,12 @@ class _Node:
     async def _start_servers(self) -> None:
         """Serve the local API on the Unix socket, plus the worker API (over TLS), metrics, and web UI if enabled."""
         from comity.node.api.app import create_app, create_worker_app
+        from comity.node.api.transfer_routes import keep_transfers_cached
 
         config = self.directory.config
         context = self._contexts[self.first_service.core.coalition]
         await self.nursery.start(serve_on_socket, create_app(context), self.directory.home.socket)
+        self.nursery.start_soon(keep_transfers_cached, context)
         if config.workers_listen:
             from comity.node.api.worker_port import WorkerApiServer
 

@@ -13,6 +13,7 @@ import pytest
 from comity.dagster_bridge import GovernedFilesIOManager
 from comity.node.client import NodeClient, NodeError
 from comity.node.client.transfer_client import fetch_transfers
+from comity.node.views import transfers
 from command_line import run_comity
 from dagster_runs import materialize
 from erasure_shop import ERASURES, build_erasure_entry, write_ids
@@ -22,6 +23,7 @@ from script_clinic import read_all_files, run_copy_step, run_source_step
 from shifted_clock import ShiftedClock
 from study_coalitions import INSTITUTE, back_up_node, build_policy_toml, prune_decisions, restore_node
 from transcripts import iter_page_steps
+from waiting import PollTimer
 
 pytestmark = pytest.mark.slow
 
@@ -105,6 +107,25 @@ def test_export_without_index_is_named_and_fails_if_personal(shop, monkeypatch, 
 
     clock.day = 1
     assert not look_up(shop, "8", "--since", format_day(1))["not_searched"]
+
+
+def test_node_reads_earlier_deliveries_before_the_first_lookup(shop, monkeypatch):
+    shop.start(f"outgoing\n{INDEXED}")
+    write_people("Zq1")
+    shop.export()
+    shop.node.stop()
+    read = []
+    original = transfers.DisclosureReader.read_any_version
+    monkeypatch.setattr(
+        transfers.DisclosureReader, "read_any_version", lambda *given: read.append(1) or original(*given)
+    )
+
+    shop.harness.start(shop.node)
+
+    timer = PollTimer(60)
+    while not read:
+        timer.pause()
+    assert len(look_up(shop, "Zq1")["recipients"]) == 1
 
 
 def test_version_from_before_subject_was_set_fails_the_lookup(shop):
