@@ -19,14 +19,15 @@ import comity.gossip.libp2p_imports  # pyright: ignore[reportUnusedImport]
 import trio
 from libp2p.abc import INetConn, INetStream
 from libp2p.custom_types import TProtocol
+from libp2p.stream_muxer.yamux.yamux import DEFAULT_WINDOW_SIZE
 
 from comity.gossip.libp2p_coalitions import ACCEPTED, read_stream_header
 from comity.gossip.libp2p_host import (
     CHUNK_BYTES,
-    LONG_READ_BYTES,
     SILENCE_TIMEOUT_S,
     UNREAD_BYTES_MAX,
     WINDOW_BYTES,
+    BoundedYamux,
     MuxedByteStream,
     is_relayed,
 )
@@ -51,6 +52,10 @@ this long behind file data.
 """
 WINDOW_BYTES_MIN: Final = 131_072
 """The smallest receive window. It fits two chunks, so that one can be in flight while the other is acknowledged."""
+LONG_CHUNK_BYTES: Final = WINDOW_BYTES // 2
+"""The largest write on a fast, direct connection. Both nodes spend several event loop iterations on each write,
+regardless of its size.
+"""
 FRAMING_OVERHEAD_BYTES: Final = 30
 """The number of bytes that yamux and Noise add to a chunk. On a relayed connection, chunks are shortened by this amount
 so that each still fits in one frame.
@@ -80,12 +85,16 @@ class PacedStream(MuxedByteStream):
     """
 
     def __init__(self, stream: INetStream, on_data: Callable[[], None] = lambda: None) -> None:
-        super().__init__(stream, LONG_READ_BYTES)
+        super().__init__(stream, WINDOW_BYTES)
         self._chunk_bytes = CHUNK_BYTES - (FRAMING_OVERHEAD_BYTES if is_relayed(stream.muxed_conn) else 0)
         self._on_data = on_data
         self._window_max = WINDOW_BYTES
         self._arrivals: deque[tuple[float, int]] = deque(maxlen=ARRIVALS_MAX)
         self._received_bytes = 0
+        self._sent_bytes = 0
+        conn = stream.muxed_conn
+        if isinstance(conn, BoundedYamux) and conn.find_direct_noise_session() is not None:
+            self._frame_bytes_max = LONG_CHUNK_BYTES
 
     async def exchange_headers(self, data: bytes, count: int) -> bytes:
         """Send the stream's opening bytes and return the peer's reply of `count` bytes.
@@ -120,13 +129,23 @@ class PacedStream(MuxedByteStream):
             await self._wait_for_window()
             if start:
                 self._on_data()
-            chunk = data[start : start + min(self._chunk_bytes, self._muxed.send_window)]
+            chunk = data[start : start + self._choose_chunk_bytes()]
             # A relayed connection cannot continue after a message was encrypted but only partly sent.
             with trio.move_on_after(SILENCE_TIMEOUT_S, shield=True) as stalled:
                 await super().write(chunk)
             if stalled.cancelled_caught:
                 raise TransportError("the connection stalled while sending data")
             start += len(chunk)
+            self._sent_bytes += len(chunk)
+
+    def _choose_chunk_bytes(self) -> int:
+        """Choose a long chunk only on a fast link, because the reader sees no progress until a whole chunk arrives."""
+        window = self._muxed.send_window
+        # Once the initial window is used up, the reader grants more than the minimum only if data arrives quickly.
+        is_fast = self._sent_bytes >= DEFAULT_WINDOW_SIZE and window > WINDOW_BYTES_MIN
+        if is_fast and self._frame_bytes_max == LONG_CHUNK_BYTES:
+            return min(LONG_CHUNK_BYTES, window)
+        return min(self._chunk_bytes, window)
 
     async def _wait_for_window(self) -> None:
         """Wait until the send window has room, without the five-second timeout that yamux would apply."""

@@ -42,6 +42,7 @@ from libp2p.peer.envelope import Envelope  # pyright: ignore[reportMissingTypeSt
 from libp2p.peer.id import ID  # pyright: ignore[reportMissingTypeStubs]  a directory without __init__.py
 from libp2p.peer.peerstore import PeerStore  # pyright: ignore[reportMissingTypeStubs]
 from libp2p.security.noise.exceptions import PeerIDMismatchesPubkey
+from libp2p.security.noise.io import MAX_PLAINTEXT_LENGTH, NoiseTransportReadWriter
 from libp2p.security.noise.transport import PROTOCOL_ID as NOISE
 from libp2p.security.noise.transport import Transport as NoiseTransport
 from libp2p.security.tls.transport import PROTOCOL_ID as TLS
@@ -117,8 +118,8 @@ READ_BYTES: Final = 65_536
 CHUNK_BYTES: Final = 65_507
 """The largest write whose yamux frame fits in one Noise message, so that canceling the write cannot split a frame."""
 LONG_READ_BYTES: Final = 4 * CHUNK_BYTES
-"""The read size for sockets, relayed connections, and files. Each read costs several event loop iterations, regardless
-of its size.
+"""The read size for sockets and relayed connections. Each read costs several event loop iterations, regardless of its
+size.
 """
 WINDOW_BYTES: Final = 1_048_576
 """The number of unread bytes that a peer may send on a stream, which is enough for a vote request and its records."""
@@ -302,6 +303,27 @@ class BoundedYamux(Yamux):
         # Without an earlier start time, libp2p doubles the window on the first read, regardless of the round-trip time.
         stream.epoch_start = self.rtt()
         return stream
+
+    def find_direct_noise_session(self) -> NoiseTransportReadWriter | None:
+        """Return the connection's Noise session, or `None` if the connection uses TLS or a relay."""
+        session = getattr(self.secured_conn, "conn", None)
+        return session if isinstance(session, NoiseTransportReadWriter) and not is_relayed(self) else None
+
+    async def _write_frame(self, data: bytes) -> None:
+        """Write a frame, with a single socket write even if it spans several Noise messages.
+
+        libp2p writes each message separately, which is slower, and lets a cancellation split the frame.
+        """
+        session = self.find_direct_noise_session() if len(data) > MAX_PLAINTEXT_LENGTH else None
+        if session is None:
+            await super()._write_frame(data)
+            return
+        async with self._write_lock:
+            messages: list[bytes] = []
+            for start in range(0, len(data), MAX_PLAINTEXT_LENGTH):
+                encrypted = session.encrypt(data[start : start + MAX_PLAINTEXT_LENGTH])
+                messages.append(session.read_writer.encode_msg(encrypted))
+            await session.read_writer.read_write_closer.write(b"".join(messages))
 
     async def _read_data_body(self, length: int) -> bytes:
         if max([length, *map(len, self.stream_buffers.values())]) > UNREAD_BYTES_MAX:
@@ -526,6 +548,7 @@ class MuxedByteStream:
         self._uncredited_bytes = 0
         self._credited_at = trio.current_time()
         self._read_bytes = read_bytes
+        self._frame_bytes_max = CHUNK_BYTES
 
     async def widen_receive_window(self) -> None:
         """Increase the receive window from yamux's default of 256 KiB to `WINDOW_BYTES`.
@@ -563,7 +586,7 @@ class MuxedByteStream:
             return False
         if self._muxed.send_closed:
             return False
-        return 0 < len(data) <= min(CHUNK_BYTES, self._muxed.send_window)
+        return 0 < len(data) <= min(self._frame_bytes_max, self._muxed.send_window)
 
     async def reset_stream(self) -> None:
         """Close the stream in both directions. This never fails and takes at most `RESET_TIMEOUT_S` seconds."""

@@ -13,7 +13,7 @@ import trio
 
 from comity.gossip import libp2p_files, libp2p_transport
 from comity.gossip.libp2p_files import FILES_PROTOCOL, WINDOW_BYTES_MIN
-from comity.gossip.libp2p_host import derive_peer_id
+from comity.gossip.libp2p_host import CHUNK_BYTES, BoundedYamux, derive_peer_id
 from comity.gossip.libp2p_transport import Libp2pTransport
 from comity.gossip.transport import (
     FILE_REQUESTS_MAX,
@@ -236,6 +236,33 @@ async def test_file_transfer_queues_little_data_ahead_of_votes_on_slow_link(nurs
         assert link.most_queued < 2.5 * WINDOW_BYTES_MIN
         assert await north.request_cosignature(south, b"vote") == b"vote"
         transfer_nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("is_relayed", [False, True])
+async def test_only_direct_connections_use_long_frames(
+    noise_harness: TransportHarness,
+    nursery: trio.Nursery,
+    monkeypatch: pytest.MonkeyPatch,
+    *,
+    is_relayed: bool,
+) -> None:
+    sites = await (
+        start_behind_hub(nursery, relays_files=True)
+        if is_relayed
+        else noise_harness.start_pair(echo_payload, echo_payload)
+    )
+    north, south = sites[:2]
+    south.transport.set_file_handler(respond_with_part)
+    lengths: list[int] = []
+    read_body = BoundedYamux._read_data_body
+
+    async def record_length(conn: BoundedYamux, length: int) -> bytes:
+        lengths.append(length)
+        return await read_body(conn, length)
+
+    monkeypatch.setattr(BoundedYamux, "_read_data_body", record_length)
+    assert await fetch(north, south) == PART
+    assert (max(lengths) > 2 * CHUNK_BYTES) is not is_relayed
 
 
 @pytest.mark.parametrize("is_relayed", [False, True])
