@@ -7,15 +7,15 @@ delivered before is never stopped.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
-from typing import Final
+from collections.abc import Iterable, Iterator
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
 from comity.node.client.list_loss_schemas import ListExemption
 from comity.node.client.problems import RequestRefusedError
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.applied_lists import AppliedList, ListTracer
+from comity.node.derived_state.applied_lists import AppliedList, ListTracer, find_own_lists
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
 from comity.node.derived_state.deliveries import find_route
 from comity.node.derived_state.export_attempts import list_attempts
@@ -27,6 +27,7 @@ from comity.node.derived_state.filter_lists import (
     list_filtered_assets,
     list_lists_in_use,
 )
+from comity.node.derived_state.recipients import get_feed_asset, list_recipients
 from comity.node.derived_state.step_lists import keeps_personal_data
 from comity.node.derived_state.versions import CoalitionVersion, Version, list_latest_versions
 from comity.node.messages.escaping import quote_for_shell
@@ -45,6 +46,14 @@ _TABLE: Final = ", table "
 _DATE_DIGITS: Final = re.compile(r"[0-9]{4}[-_0-9]*")
 
 
+class _RelatedExport(NamedTuple):
+    """Another export's ID and lists. If it doesn't have the same source, it reads the same database."""
+
+    asset: str
+    has_same_source: bool
+    lists: Iterable[AppliedList]
+
+
 def require_filters_of_source(core: CoalitionCore, home: NodeDirectory, version: Version) -> None:
     """Refuse a new export with IDs or personal data, if it lacks the list that filters another export's people."""
     tracer = ListTracer(core)
@@ -60,13 +69,8 @@ def require_filters_of_source(core: CoalitionCore, home: NodeDirectory, version:
     applied_lists = {each.asset for each in applied}
     has_consent_list = any(each.code == ONLY_LISTED for each in applied)
     histories = read_list_histories(home)
-    sources = _list_sources(core, version) - tracer.lists_in_use
-    for other in _iter_other_exports(core, asset, delivered):
-        other_sources = _list_sources(*other)
-        has_same_source = not sources.isdisjoint(other_sources)
-        if not has_same_source and _list_databases(sources).isdisjoint(_list_databases(other_sources)):
-            continue
-        for lacking in sorted(tracer.trace(*other)):
+    for other, has_same_source, other_lists in _iter_related_exports(core, tracer, version, delivered):
+        for lacking in sorted(other_lists):
             is_required = lacking.asset in get_filter_list_ids(
                 core, find_current_list_obligations(core, lacking.table)
             )
@@ -83,7 +87,7 @@ def require_filters_of_source(core: CoalitionCore, home: NodeDirectory, version:
             elif not columns and keeps_personal_data(core, asset):
                 columns = list(lacking.columns)
             if columns and not is_exempt:
-                raise _build_missing_filter_error(core, asset, other[1].body.asset, lacking, min(columns))
+                raise _build_missing_filter_error(core, asset, other, lacking, min(columns))
 
 
 def exempt_export(core: CoalitionCore, home: NodeDirectory, request: ListExemption) -> ListExemption:
@@ -113,6 +117,43 @@ def _list_delivered_assets(core: CoalitionCore) -> set[str]:
         ids = [row.version for row in coalition.store.find_all(DeliveryRow)]
         assets.update(each.body.asset for each in coalition.record_set.get_all(ids, MaterializationRecord))
     return assets
+
+
+def _iter_related_exports(
+    core: CoalitionCore, tracer: ListTracer, version: Version, delivered: set[str]
+) -> Iterator[_RelatedExport]:
+    """Yield the other exports that read the same source or database as a version."""
+    asset = version.body.asset
+    sources = _list_sources(core, version) - tracer.lists_in_use
+    for coalition, other in _iter_other_exports(core, asset, delivered):
+        other_sources = _list_sources(coalition, other)
+        if _has_common_origin(sources, other_sources):
+            has_same_source = not sources.isdisjoint(other_sources)
+            yield _RelatedExport(other.body.asset, has_same_source, tracer.trace(coalition, other))
+
+    # A published feed counts before its first run, so the order in which a job sends its feeds doesn't matter.
+    feed_sources = _collect_feed_sources(core)
+    sources = feed_sources.pop(asset, set[str]())
+    for name, other_sources in sorted(feed_sources.items()):
+        if _has_common_origin(sources, other_sources):
+            lists = find_own_lists(core, name, find_current_list_obligations(core, name), ())
+            yield _RelatedExport(name, not sources.isdisjoint(other_sources), lists)
+
+
+def _collect_feed_sources(core: CoalitionCore) -> dict[str, set[str]]:
+    """Return the sources of the active recipients' feeds, as their entries spell them, keyed by the export's ID."""
+    sources = dict[str, set[str]]()
+    for recipient in list_recipients(core):
+        if recipient.state != "active":
+            continue
+        for feed in recipient.entry.files:
+            source = f"{feed.source}{_TABLE}{feed.table}" if feed.table else feed.source
+            sources.setdefault(get_feed_asset(core, feed), set()).add(source.removeprefix("./"))
+    return sources
+
+
+def _has_common_origin(sources: set[str], others: set[str]) -> bool:
+    return not sources.isdisjoint(others) or not _list_databases(sources).isdisjoint(_list_databases(others))
 
 
 def _iter_other_exports(core: CoalitionCore, asset: str, delivered: set[str]) -> Iterator[CoalitionVersion]:

@@ -10,6 +10,7 @@ from comity.node.client.recipient_client import fetch_attempts, publish_recipien
 from comity.node.client.recipient_schemas import Feed, FeedList, RecipientEntry, RecipientsRequest
 from comity.steps.export.filter_lists import ListImport
 from export_shop import VENDOR, read_sent_rows
+from recipient_shop import PLAIN, build_entry, start_project
 from study_coalitions import APPROVED, DEFERRED, build_asset_rule, create_approver
 
 pytestmark = pytest.mark.slow
@@ -60,6 +61,21 @@ def test_all_continues_after_a_failure_and_missing_sends_only_the_rest(shop, mon
     assert send(shop, "--recipient", "c", status=1)["c"]["error"]["code"] == "recipient_inactive"
     assert list_attempts(shop) == [("a", "failed"), ("b", "delivered"), ("a", "delivered"), ("c", "failed")]
     assert not list(Path("c").iterdir())
+
+
+def test_new_feed_without_the_list_of_another_is_refused_in_any_order(shop):
+    lists = 'lists = { "lists/opt_outs" = { file = "opt_outs.csv", id = "person" } }\n'
+    filtered = f'{PLAIN}\nwithout_listed = {{ id = "lists/opt_outs" }}'
+    entries = build_entry("a", "a") + build_entry("m", "m") + lists + build_entry("z", "z")
+    Path("opt_outs.csv").write_text("person\n8\n")
+    start_project(shop, {"a": PLAIN, "m": filtered, "z": PLAIN}, entries)
+
+    results = send(shop, "--all", status=1)
+    assert get_statuses(results) == {"a": "failed", "m": "delivered", "z": "failed"}
+    assert not list(Path("out/a").iterdir())
+
+    shop.node.comity("policy", "confirm-list", "lists/opt_outs", "--exempt", "exports/a")
+    assert get_statuses(send(shop, "--recipient", "a")) == {"a": "delivered"}
 
 
 def test_earlier_date_needs_a_confirmation_and_options_cannot_override_the_entry(shop):
