@@ -23,7 +23,7 @@ import base64
 import binascii
 import difflib
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import chain
 from pathlib import Path
@@ -141,6 +141,7 @@ class CoalitionFile:
         members: the members and candidates, sorted by ID.
         records: the governance records, including epochs, sorted by ID.
         draft: the epoch record that members are still signing, with the signatures collected so far.
+        epochs: the chain of epoch records, oldest first. It is empty until all members have signed the first epoch.
 
     Raises:
         `ConfigError`: if the contents are inconsistent.
@@ -151,21 +152,19 @@ class CoalitionFile:
     members: tuple[MemberEntry, ...] = ()
     records: tuple[SignedRecord, ...] = ()
     draft: SignedRecord | None = None
+    epochs: tuple[SignedRecord, ...] = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "members", tuple(sorted(self.members, key=lambda entry: entry.id)))
         object.__setattr__(self, "records", tuple(sorted(self.records, key=lambda record: record.id)))
+        epochs = sorted(self.get_records_by_kind("epoch"), key=lambda record: record.header.number)
+        object.__setattr__(self, "epochs", tuple(epochs))
         problem = next(_iter_problems(self), None)
         if problem is not None:
             raise InconsistentConfigError(*problem)
 
     def get_records_by_kind(self, kind: str) -> tuple[SignedRecord, ...]:
         return tuple(record for record in self.records if record.header.kind == kind)
-
-    @property
-    def epochs(self) -> tuple[SignedRecord, ...]:
-        """The chain of epoch records, oldest first. It is empty until all members have signed the first epoch."""
-        return tuple(sorted(self.get_records_by_kind("epoch"), key=lambda record: record.header.number))
 
     @property
     def coalition(self) -> bytes | None:

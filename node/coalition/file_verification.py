@@ -51,9 +51,10 @@ def verify_coalition_file(file: CoalitionFile) -> tuple[RecordSet, CoalitionFile
         `ConfigError`: if a record fails verification. The message identifies the record and the reason.
     """
     record_set = RecordSet(ENGINES)
+    commits = file.get_records_by_kind("commit")
     try:
         for record in file.epochs:
-            record_set.adopt_epoch(record, commits=file.get_records_by_kind("commit"))
+            record_set.adopt_epoch(record, commits=commits)
         _verify_draft(file)
         _verify_new_member_records(file)
     except (VerificationError, DecodeError) as exc:

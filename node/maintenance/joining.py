@@ -27,7 +27,8 @@ from comity.node.maintenance.coalition_file_sync import save_coalition
 from comity.node.messages.escaping import quote_for_shell
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.signing.context import SigningContext, now
-from comity.protocol.errors import ConfigError, VerificationError
+from comity.node.store.history import open_history
+from comity.protocol.errors import ConfigError, StoreError, VerificationError
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,7 +131,7 @@ def join_coalition(signing: SigningContext, path: Path, fingerprint: str | None)
                     write_coverage_file(coalition_home, load_coverage(coalition_home))
     # Wait only after writing, because a node that begins starting later reads the new files by itself.
     signing.wait_for_node_startup()
-    is_sent, problem = _send_records_to_node(client, merged)
+    is_sent, problem = _send_records_to_node(signing, client, merged)
     return JoinResult(
         merged,
         changed,
@@ -195,7 +196,9 @@ def _find_unsigned_epoch(
     return UnsignedEpoch(file.draft.header.number, missing, f"Next, {', then '.join(steps)}.")
 
 
-def _send_records_to_node(client: NodeClient, file: CoalitionFile) -> tuple[bool, str]:
+def _send_records_to_node(
+    signing: SigningContext, client: NodeClient, file: CoalitionFile
+) -> tuple[bool, str]:
     """Send a coalition file's records to the node, if it is running.
 
     Epochs are sent first, because the node needs them to verify the other records. If an epoch was adopted by ballot,
@@ -210,11 +213,28 @@ def _send_records_to_node(client: NodeClient, file: CoalitionFile) -> tuple[bool
     try:
         # This request also makes the node open a coalition that it hasn't seen before.
         client.get_coalition()
+        stored = _find_stored_history(signing, file)
         for record in (*epochs, *(record for record in file.records if record.id not in sent)):
-            client.submit_record(record.to_bytes())
+            if record.id not in stored:
+                client.submit_record(record.to_bytes())
     except NodeNotRunningError:
         return False, ""
     except NodeError as exc:
         # The join has still succeeded. The node reads the missing records from its files when it next starts.
         return False, exc.message
     return True, ""
+
+
+def _find_stored_history(signing: SigningContext, file: CoalitionFile) -> set[bytes]:
+    """Return the IDs of the past epochs, commits, policies, and taxonomies that the node has already stored.
+
+    Every configuration version adds to these records, and each would otherwise cost a request. The latest epoch is
+    never included, so that the running node always confirms it.
+    """
+    path = signing.home.resolve_store_path(signing.read_config().store)
+    try:
+        with open_history(path, file.epochs[0].id) as store:
+            records = store.list_governance_records("epoch", "commit", "policy", "taxonomy")
+    except StoreError:
+        return set()
+    return {record.id for record in records} - {file.epochs[-1].id}
