@@ -1,4 +1,4 @@
-"""Measure the search of values in one column, in memory and in DuckDB, for clean texts and for many findings."""
+"""Measure the CPU time of a PII scan of one column, in memory and in DuckDB, for clean texts and many findings."""
 
 from __future__ import annotations
 
@@ -52,13 +52,13 @@ def main() -> None:
         engine.run(f"create or replace table t as select {text} as c from range({options.rows}) r(n)")  # noqa: S608
         column = pa.table(engine.connection.table("t")).column(0)
         for _ in range(options.rounds):
-            began = time.perf_counter()
+            began = time.process_time()
             findings = find_contacts_in_memory(column)
-            between = time.perf_counter()
+            between = time.process_time()
             if (scan_rows_for_pii(engine, "t", ["c"], HARMLESS) or {}).get("c", {}) != findings:
                 raise SystemExit(f"the findings in {name} differ")
             samples.setdefault(f"{name}.memory", []).append(between - began)
-            samples.setdefault(f"{name}.duckdb", []).append(time.perf_counter() - between)
+            samples.setdefault(f"{name}.duckdb", []).append(time.process_time() - between)
     machine_info = describe_machine(load, options.rounds, samples)
     metrics = [build_metric(name, spread[1], "s", None) for name, spread in machine_info["spread"].items()]
     if not options.json:

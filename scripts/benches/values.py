@@ -1,4 +1,4 @@
-"""Measure the cost of a pseudonym for each distinct text. The floor is one SHA-256 of each text, in Python."""
+"""Measure the CPU time of a pseudonym for each distinct text. The floor is one SHA-256 of each text, in Python."""
 
 from __future__ import annotations
 
@@ -37,9 +37,9 @@ def main() -> None:
     samples: dict[str, list[float]] = {name: [] for name in workloads}
     for _ in range(options.rounds):
         for name, work in workloads.items():
-            began = time.perf_counter()
+            began = time.process_time()
             work()
-            samples[name].append(1e6 * (time.perf_counter() - began) / options.texts)
+            samples[name].append(1e6 * (time.process_time() - began) / options.texts)
     machine_info = describe_machine(load, options.rounds, samples)
     metrics = [
         build_metric(
