@@ -11,6 +11,7 @@
 - `steps/engines/reading.py`: loads a table's verified rows into memory, with `Engine.open_row_reader`.
   `steps/engines/postgresql_rows.py` and `steps/engines/driver_rows.py` implement that reader, and
   `steps/engines/python_types.py` adapts its result for `step.read`.
+- `steps/engines/postgresql_records.py`: fetches and splits the binary rows for the PostgreSQL reader.
 - `steps/engines/postgresql_snapshots.py`: keeps a PostgreSQL snapshot consistent with concurrent reloads.
 - `steps/engines/contact_search.py`, `steps/engines/column_shapes.py`: scan rows for PII, and profile columns for a
   policy review.

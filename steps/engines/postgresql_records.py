@@ -41,7 +41,7 @@ _EPOCH_DAYS: Final = 10_957
 _EPOCH_MICROSECONDS: Final = _EPOCH_DAYS * 86_400_000_000
 _WORD_BYTES: Final = 4
 _FETCH_ROWS: Final = 8_192
-_ROW_BYTES: Final = 2_048
+_ROW_BYTES: Final = 1_024
 """The amount of data for which a record takes up one row of a fetch."""
 _BATCH_BYTES: Final = 8 * 1_048_576
 """The size at which a batch ends early."""

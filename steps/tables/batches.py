@@ -46,7 +46,7 @@ are split identically.
 """
 BATCH_BYTES: Final = 8 * 1_048_576
 """The size at which a batch of wide rows ends early, because formatting or searching it takes several copies."""
-WIDE_GROUP_BYTES: Final = 32 * 1_048_576
+WIDE_GROUP_BYTES: Final = 16 * 1_048_576
 """The size at which a row group with wide rows ends, because Parquet's writer makes several copies of large values."""
 _BITS_PER_BYTE: Final = 8
 _REFERENCE_BYTES: Final = 8

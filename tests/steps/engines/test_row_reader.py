@@ -171,7 +171,7 @@ def test_long_rows_are_fetched_a_few_at_a_time_even_after_short_ones(driver_ware
     monkeypatch.setattr(postgresql_records, "_FETCH_ROWS", 20)
     monkeypatch.setattr(postgresql_records, "_BATCH_BYTES", 1)
     driver_warehouse.run(
-        "create table {s}.t as select n, repeat('x', n / 101 * 20000) as x from generate_series(1, 120) n"
+        "create table {s}.t as select n, repeat('x', n / 101 * 10000) as x from generate_series(1, 120) n"
     )
 
     table = read_table(driver_warehouse.table("t"))
