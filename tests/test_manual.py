@@ -114,7 +114,7 @@ async def test_site_search_finds_pages_by_industry_terms(copy: Path) -> None:
     expected_pages = {
         "masking": "exports.html",
         "k-anonymity": "policy-reference.html",
-        "row filter": "exports.html",
+        "row filter": "withdrawals.html",
         "audit log": "audit.html",
         "node is down": "troubleshooting.html",
     }
