@@ -117,8 +117,9 @@ class NodeDirectory:
     worker_server = SubPath("workers/server.cert")
     """The TLS certificate that the node presents to workers, and its private key."""
     agent_requests = SubPath("agents.sqlite3")
-    person_index = SubPath("people.sqlite3")
     """The database of all requests that AI agents have made."""
+    person_index = SubPath("people.sqlite3")
+    """The database of the hashed IDs of the people in each export and shared version."""
     extracts = SubPath("extracts")
     """The directory of the extracts that AI agents are querying."""
     pooling = SubPath("pooling")
