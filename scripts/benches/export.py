@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from benches.export_commands import PROGRAM, measure_command, run_export_node
+from benches.export_limits import LIMITS, measure_limits
 from benches.export_peers import install_peers, isolate_network
 from benches.export_postgresql import PEERS, SHAPES, measure_postgresql_exports
 from benches.figures import build_metric, describe_machine, format_metrics
@@ -86,9 +87,13 @@ def main() -> None:
         "--peers", type=Path, default=Path(".venv-peers"), help="the environment for dlt and Sling"
     )
     parser.add_argument("--tools", nargs="*", choices=TOOLS, default=TOOLS, help="the other tools to run")
+    parser.add_argument("--limits", nargs="+", choices=LIMITS, help="measure these aspects instead")
     options = parser.parse_args()
     load = os.getloadavg()[0]
-    if options.postgresql:
+    if options.limits:
+        samples = measure_limits(options.limits, options.rows, options.rounds)
+        names = []
+    elif options.postgresql:
         install_peers(options.peers)
         isolate_network()
         samples = measure_postgresql_exports(
@@ -112,8 +117,9 @@ def main() -> None:
         metrics.append(build_metric(f"{name} {measure}", spread[f"{name} {measure} {unit}"][1], unit, best))
     if not options.json:
         for name, values in spread.items():
-            print(f"{name:>32}  {' / '.join(f'{value:.1f}' for value in values)}")
-        print(format_metrics(metrics))
+            print(f"{name:>32}  {' / '.join(f'{value:.2f}' for value in values)}")
+        if metrics:
+            print(format_metrics(metrics))
         print(f"Load average: {machine_info['load_before']} before, {machine_info['load_after']} after")
     print(json.dumps({"bench": "export", "machine": machine_info, "figures": metrics}))
 

@@ -7,7 +7,7 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Generator, Mapping, Sequence
+from collections.abc import Collection, Generator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -27,12 +27,17 @@ class ExportNode:
 
 
 @contextmanager
-def run_export_node(kept: Mapping[str, Sequence[str]]) -> Generator[ExportNode]:
-    """Run a node on which each `exports/NAME` keeps the given columns, withholds `email`, and pseudonymizes `id`."""
+def run_export_node(
+    kept: Mapping[str, Sequence[str]], indexed: Collection[str] = ()
+) -> Generator[ExportNode]:
+    """Run a node on which each `exports/NAME` keeps the given columns, withholds `email`, and pseudonymizes `id`.
+
+    The exports in `indexed` also have a person index.
+    """
     entries: dict[str, str] = {}
     for name, columns in kept.items():
         entry = f'outgoing\nkeep = {json.dumps(columns)}\nwithhold = ["email"]\npseudonymize = ["id"]'
-        entries[f"*/exports/{name}"] = entry
+        entries[f"*/exports/{name}"] = f'{entry}\nsubject = "id"' if name in indexed else entry
     with run_organizations() as members:
         own, *partners = members.values()
         create_single_member_coalition(own, 'closed = ["outgoing"]\n' + build_policy_toml(entries))

@@ -1,8 +1,8 @@
 """Measure the person index on a daily feed in which 0.1% of the people are replaced each day.
 
 The benchmark measures the CPU time that the index adds to a whole `comity export` with a list filter, including the
-node's, the index's size after a year, and one lookup across ten such feeds. The baseline export ignores the node's
-request for an index.
+node's, the index's size after a year, and one lookup across ten such feeds, both in the index alone and through
+`comity why --subject`. The baseline export ignores the node's request for an index.
 """
 
 from __future__ import annotations
@@ -16,7 +16,8 @@ import tempfile
 import time
 from array import array
 from collections import defaultdict
-from contextlib import closing
+from collections.abc import Generator
+from contextlib import closing, contextmanager
 from itertools import product
 from pathlib import Path
 from typing import Final
@@ -27,19 +28,16 @@ from benches.export import RUN_SQL
 from benches.export_commands import measure_command
 from benches.figures import build_metric, describe_machine, format_metrics
 from benches.home import create_single_member_coalition
+from benches.people_lookup import DAILY_CHANGE, FEEDS, KIND, PERSON, deliver_feeds, measure_lookups, pad_index
 from comity.libraries.data_subjects.person_hashes import hash_person
 from comity.libraries.data_subjects.subject_index import hash_subject
 from comity.node.node_dir.data_keys import derive_data_key, ensure_data_secret
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.person_index import IndexedColumn, VersionToIndex, save_version
 from comity.node.node_dir.person_search import search_person
-from organizations import run_organizations
+from organizations import OrganizationProcess, run_organizations
 from study_coalitions import build_policy_toml
 
-FEEDS: Final = 10
-DAILY_CHANGE: Final = 0.001
-KIND: Final = "lists/opt_outs"
-PERSON: Final = "M100000001"
 ENTRY: Final = f'outgoing\nkeep = ["id", "plan", "amount"]\nwithout_listed = {{ id = "{KIND}" }}'
 ID_SQL: Final = {"text": "'M' || (100000000 + n)", "integer": "100000000 + n"}
 SOURCE_SQL: Final = """
@@ -66,16 +64,22 @@ distribution("comity").entry_points["comity"].load()()
 """
 
 
+@contextmanager
+def run_feed_node() -> Generator[OrganizationProcess]:
+    with run_organizations() as members:
+        own, *partners = members.values()
+        policy = build_policy_toml({"*/exports/**": ENTRY, "*/**": "internal"})
+        create_single_member_coalition(own, f'closed = ["outgoing"]\n{policy}')
+        for partner in partners:
+            partner.kill()
+        yield own
+
+
 def measure_exports(people: int, rounds: int) -> dict[str, list[float]]:
     """Export a feed on consecutive days, with and without an index. Omit the first day, which imports the list."""
     samples = defaultdict[str, list[float]](list)
     for id_type, id_sql in ID_SQL.items():
-        with run_organizations() as members:
-            own, *partners = members.values()
-            policy = build_policy_toml({"*/exports/**": ENTRY, "*/**": "internal"})
-            create_single_member_coalition(own, f'closed = ["outgoing"]\n{policy}')
-            for partner in partners:
-                partner.kill()
+        with run_feed_node() as own:
             assert own.process is not None
             (folder := own.home.parent / "export").mkdir()
             export = ["export", "exports/feed", "--from", "source.parquet", "--to", "feed.csv"]
@@ -140,6 +144,13 @@ def measure_year(people: int, days: int, rounds: int) -> dict[str, list[float]]:
     return samples
 
 
+def measure_command_lookups(people: int, days: int, rounds: int) -> dict[str, list[float]]:
+    with run_feed_node() as own:
+        deliver_feeds(own, days)
+        pad_index(NodeDirectory(own.home), people)
+        return measure_lookups(own, days, rounds)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(prog="scripts/bench people", description=__doc__)
     parser.add_argument("--json", action="store_true", help="only the JSON line")
@@ -148,10 +159,17 @@ def main() -> None:
     )
     parser.add_argument("--people", type=int, default=1_000_000, help="the number of people in a feed")
     parser.add_argument("--days", type=int, default=365, help="the number of versions of each feed")
+    parser.add_argument(
+        "--delivered-days",
+        type=int,
+        default=365,
+        help="the days of real deliveries before `comity why` is measured",
+    )
     options = parser.parse_args()
     load = os.getloadavg()[0]
     samples = measure_exports(options.people, options.rounds)
     samples |= measure_year(options.people, options.days, options.rounds)
+    samples |= measure_command_lookups(options.people, options.delivered_days, options.rounds)
     machine_info = describe_machine(load, options.rounds, samples)
     spread = machine_info["spread"]
     metrics = [
