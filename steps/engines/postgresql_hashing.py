@@ -58,7 +58,8 @@ def load_table_for_hashing(engine: Engine, rows: str) -> Table | None:
     if pa.uuid() in reader.schema.types:
         return None
     try:
-        table = reader.read_all()
+        # Sorting is faster without chunks.
+        table = reader.read_all().combine_chunks()
         columns = [_round_like_pandas(table.column(name), type_name) for name, type_name in types.items()]
     except (UnwritableError, pa.ArrowInvalid):
         return None
