@@ -10,7 +10,6 @@ from comity.node.cli.terminal.options import CommonOptions, SigningOptions
 from comity.node.cli.terminal.output import Console, is_terminal
 from comity.node.client.local_node import POLICY_FILE, find_local_node_for_code
 from comity.node.node_dir.node_directory import ORGANIZATION_KEY, NodeDirectory
-from comity.node.node_dir.restore_history import RESTORES_FILE
 from comity.protocol.errors import ComityError
 
 
@@ -39,6 +38,9 @@ def start_unused_node(at: CommonOptions) -> None:
 
 
 def _has_ever_run(home: NodeDirectory) -> bool:
+    # This import loads the policy engine, which a scheduled export never needs.
+    from comity.node.node_dir.restore_history import RESTORES_FILE
+
     traces = (home.process_lock, home.run_marker, home.store, home.node_database, home.path / RESTORES_FILE)
     return any(path.exists() for path in traces)
 

@@ -97,7 +97,7 @@ def test_init_uses_existing_policy_files(
     write_file(project / "shop/src/shop/__init__.py", "")
     write_file(project / "shop/src/shop/definitions.py", EXPORTS)
     monkeypatch.chdir(project / "shop")
-    output = run_init(tmp_path / "node", "clinic.example").output
+    output = run_init(tmp_path / "node", "clinic.example", "--verbose").output
     assert "../comity/policy.toml is now active. The existing file was not modified." in output
     assert "comity audit-mode start '*/**'" in output
     assert "comity adopt '*' --module shop.definitions" in output

@@ -15,7 +15,8 @@ import pytest
 
 from comity.libraries.os_utils.process_lock import is_node_process_running
 from comity_process import DEVNULL, PIPE, ComityProcess
-from in_process_nodes import build_clean_environment
+from in_process_nodes import build_clean_environment, create_coalition
+from memory_coalition import NORTH, SOUTH
 from system_tools import ROOT
 from transcripts import iter_page_steps
 
@@ -149,6 +150,12 @@ def test_a_node_that_has_run_is_not_started_again(new_shop):
         new_shop.run_script(command)
     new_shop.type(EXPORT, status=3)
     assert not new_shop.is_node_running
+
+
+def test_a_node_with_partners_is_not_started(new_shop):
+    home = create_coalition(new_shop.folder, (NORTH, SOUTH))[NORTH]
+    new_shop.type(f"{EXPORT} --home {home.path}", status=3)
+    assert not home.process_lock.exists()
 
 
 def test_the_review_sends_only_what_the_user_chose(new_shop):
