@@ -20,6 +20,7 @@ from waiting import PollTimer
 ALERTS = ROOT / "deploy/alerts.yaml"
 CASES = Path(__file__).parent / "alerts_test.yaml"
 PAGE = (ROOT / "docs/troubleshooting.md").read_text()
+REFERENCE = (ROOT / "docs/node-reference.md").read_text()
 PROMETHEUS_BUILTIN_SERIES = {"up"}
 
 
@@ -49,9 +50,8 @@ def list_referenced_series() -> set[str]:
 
 
 def list_section_anchors() -> set[str]:
-    """Return one anchor per section: the `<a id>` above its heading if there is one, or else the heading's."""
-    headings = re.findall(r'^(?:<a id="([a-z-]+)"></a>\n)?## (.+)$', PAGE, re.MULTILINE)
-    return {explicit_anchor or heading.lower().replace(" ", "-") for explicit_anchor, heading in headings}
+    """Return the anchor of each section."""
+    return {heading.lower().replace(" ", "-") for heading in re.findall(r"^## (.+)$", PAGE, re.MULTILINE)}
 
 
 def parse_runbook_anchor(rule: str) -> str:
@@ -102,9 +102,9 @@ def test_troubleshooting_docs_use_valid_commands() -> None:
 
 @pytest.mark.parametrize("alert", read_rules())
 def test_runbook_has_valid_kubernetes_commands(alert: str) -> None:
-    [heading] = re.findall(rf"\| `{alert}` \| \[([^]]+)\]", PAGE)
-    section = PAGE.split(f"\n## {heading}\n")[1].split("\n## ")[0]
-    commands = re.findall(r"^kubectl .*", section, re.MULTILINE)
+    script = REFERENCE.partition("### Runbooks on Kubernetes\n")[2].split("```")[1]
+    [group] = (group for group in script.split("\n\n") if alert in group)
+    commands = re.findall(r"^kubectl .*", group, re.MULTILINE)
     assert commands
     for command in commands:
         assert " -n comity" in command

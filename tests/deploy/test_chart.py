@@ -26,7 +26,9 @@ from system_tools import ROOT
 
 pytestmark = pytest.mark.slow
 
-MANUAL = (ROOT / "docs/kubernetes.md").read_text() + (ROOT / "docs/upgrade.md").read_text()
+MANUAL = "".join(
+    (ROOT / "docs" / page).read_text() for page in ("kubernetes.md", "node-reference.md", "upgrade.md")
+)
 DAGSTER_VALUES = yaml.safe_load((ROOT / "deploy/helm/dagster-values.yaml").read_text())
 INSTALL = "Install the node"
 SERVE = "Serve metrics and the web UI"
@@ -35,7 +37,7 @@ SIGNED = "--organization-key - < organization.pem"
 
 
 def read_blocks(heading: str, language: str) -> str:
-    section = MANUAL.split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    section = MANUAL.split(f"## {heading}\n")[1].split("\n##")[0]
     return "".join(re.findall(rf"```{language}\n(.*?)```", section, re.DOTALL))
 
 
@@ -274,7 +276,9 @@ def test_manual_installs_changes_backs_up_and_restores_a_node(pod: LocalPod, api
     assert run_step(pod) == "days notes"
     pod.values["image"]["tag"] = "next"
     pod.run(
-        *read_commands("Sign with the organization key"), *read_commands("Back up"), *read_commands("Upgrade")
+        *read_commands("Sign with the organization key"),
+        *read_commands("Back up"),
+        *read_commands("Upgrade the chart"),
     )
     pod.run("comity key new officer.pem", *read_commands("Add an approver"), "comity node doctor")
 

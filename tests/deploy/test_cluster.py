@@ -194,7 +194,7 @@ def test_other_code_location_runs_without_production_credential(cluster, study):
 
 def test_steps_run_in_their_own_pods_after_one_role_binding(study):
     before = study.clinic.list_records("actuation")
-    study.clinic.follow("Run each step in its own pod")
+    study.clinic.follow("Run each step in its own pod", page="node-reference.md")
     try:
         run = study.dagster.launch(job="step_pods")
         study.dagster.wait_for_success(run)
@@ -211,7 +211,7 @@ def test_misspelled_setting_leaves_pod_alone(cluster, study):
         return pod["metadata"]["uid"], stateful_set["metadata"]["generation"]
 
     before = read_versions()
-    [upgrade] = study.clinic.read_commands("Change the settings")
+    [upgrade] = study.clinic.read_commands("Change the settings", page="node-reference.md")
 
     assert "log_levle" in study.clinic.run(f"! {upgrade} --set settings.log_levle=debug 2>&1")
     assert read_versions() == before
@@ -471,7 +471,7 @@ def test_backup_restores_node_onto_new_volume(study):
 def test_node_runs_with_ids_like_those_that_openshift_assigns(cluster, tmp_path):
     clinic = Organization(cluster, tmp_path / "clinic", "clinic.example", "assigned", "assigned")
     clinic.prepare()
-    values = yaml.safe_load(read_blocks("Install on OpenShift", "yaml")[0])
+    values = yaml.safe_load(read_blocks("Install on OpenShift", "yaml", "node-reference.md")[0])
     values["podSecurityContext"] |= {"runAsUser": 1000680000, "fsGroup": 1000680000}
     clinic.write_values(clinic.read_values() | values)
 
@@ -531,7 +531,7 @@ def test_upgrade_from_0_5_0_to_chart_loses_no_record(cluster, tmp_path):
 
     clinic.follow("Back up")
     clinic.follow("Move from the plain manifest to the chart", page="upgrade.md")
-    clinic.follow("Upgrade")
+    clinic.follow("Upgrade the chart", page="node-reference.md")
 
     assert comity.__version__ in clinic.run_on_node("comity --version")
     assert clinic.list_records() >= before

@@ -253,7 +253,7 @@ def test_commands_and_probes_work_with_only_the_images_user_and_packages(directo
     volume = directory / "volume"
     prefix = directory / "opt"
     (init,) = (line for line in EXAMPLES if line.startswith("comity "))
-    assert init.removeprefix("comity ") in (ROOT / "docs/operate.md").read_text()
+    assert init.removeprefix("comity ") in (ROOT / "docs/node-reference.md").read_text()
     probes = {shlex.join(NODE[key]["exec"]["command"]) for key in NODE if key.endswith("Probe")}
     partners, workers, page = (f"127.0.0.1:{port}" for port in find_free_ports(3))
     settings = {

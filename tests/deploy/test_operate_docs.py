@@ -1,4 +1,4 @@
-"""Tests that `docs/operate.md` uses valid `comity` commands and values that match the deployment files."""
+"""Tests that the node's guide and reference use valid `comity` commands and values that match the deployment files."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from command_line import find_usage_error
 from doc_commands import extract_commands, find_invalid_commands
 from system_tools import ROOT
 
-PAGE = (ROOT / "docs/operate.md").read_text()
+PAGE = (ROOT / "docs/operate.md").read_text() + (ROOT / "docs/node-reference.md").read_text()
 UNIT = (ROOT / "deploy/comity-node.service").read_text()
 IMAGE = (ROOT / "deploy/Dockerfile").read_text()
 
@@ -48,4 +48,4 @@ def test_documented_paths_and_users_match_deployment_files() -> None:
 def test_docs_create_user_and_node_directory_before_init() -> None:
     """`useradd --system` makes none, and the user may make nothing in /var/lib."""
     install_command = "install -d -m 0700 -o comity -g comity /var/lib/comity\n"
-    assert PAGE.index("useradd ") < PAGE.index(install_command) < PAGE.index("$ comity node init ")
+    assert PAGE.index("useradd ") < PAGE.index(install_command) < PAGE.index("$ comity init ")

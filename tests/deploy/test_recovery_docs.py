@@ -1,4 +1,4 @@
-"""Tests that `docs/recovery.md` uses valid `comity` commands, and that backup and restore work as documented."""
+"""Tests that the recovery procedures use valid `comity` commands, and that backup and restore work as documented."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from in_process_nodes import create_coalition, create_short_temp_dir
 from memory_coalition import NORTH
 from system_tools import ROOT
 
-PAGE = (ROOT / "docs/recovery.md").read_text()
+PAGE = (ROOT / "docs/recovery.md").read_text() + (ROOT / "docs/node-reference.md").read_text()
 
 
 def read_section(heading: str) -> str:

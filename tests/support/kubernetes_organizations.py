@@ -100,8 +100,8 @@ class Organization:
         self.run_on_node(f"comity node status --coalition {coalition} --until all --within 180")
 
     def run_script(self, code: str, account: str = "dagster-runs", image: str = "pipeline:1.0") -> PodResult:
-        """Run Python code in the pod that docs/workloads.md describes."""
-        example = read_blocks("Trust a Kubernetes service account", "yaml", "workloads.md")[0]
+        """Run Python code in the pod that docs/node-reference.md describes."""
+        example = read_blocks("Trust a Kubernetes service account", "yaml", "node-reference.md")[0]
         spec = yaml.safe_load(example.replace("clinic.example", self.member))
         spec["containers"][0] |= build_script_container(code, image)
         return self.cluster.run_pod(self.pipelines, spec | {"serviceAccountName": account})
@@ -112,8 +112,10 @@ class Organization:
 
 def create_study(inviter: Organization, invitee: Organization) -> None:
     """Create the coalition `study`, and give each organization's pods a credential in it."""
-    invite = inviter.read_commands("Connect to partners")[0].replace("PARTNER_KEY", invitee.read_public_key())
-    join = invitee.read_commands("Connect to partners")[1].replace("PARTNER_KEY", inviter.read_public_key())
+    invite, _ = inviter.read_commands("Connect to partners", page="node-reference.md")
+    _, join = invitee.read_commands("Connect to partners", page="node-reference.md")
+    invite = invite.replace("PARTNER_KEY", invitee.read_public_key())
+    join = join.replace("PARTNER_KEY", inviter.read_public_key())
     with inviter.cluster.spawn(f"{invite} --json", inviter.directory) as process:
         try:
             first_line = process.stdout.readline()

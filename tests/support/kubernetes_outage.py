@@ -74,9 +74,11 @@ class Prometheus:
         clinic.run(
             "kubectl create secret generic comity-metrics -n comity --from-literal token=$(openssl rand -hex 32)"
         )
-        secrets = yaml.safe_load(read_blocks("Serve metrics and the web UI", "yaml")[0])["secretFiles"]
+        secrets = yaml.safe_load(read_blocks("Serve metrics and the web UI", "yaml", "node-reference.md")[0])[
+            "secretFiles"
+        ]
         clinic.write_values(clinic.read_values() | {"secretFiles": {setting: secrets[setting]}})
-        clinic.follow("Change the settings")
+        clinic.follow("Change the settings", page="node-reference.md")
         clinic.wait_for_members("study")
         clinic.run("kubectl create configmap alerts -n comity --from-file deploy/alerts.yaml")
         clinic.cluster.run("kubectl create -n comity -f prometheus.yaml", FILES)

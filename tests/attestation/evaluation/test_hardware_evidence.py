@@ -417,7 +417,8 @@ def test_first_vote_request_waits_for_hardware_evidence_until_timeout() -> None:
 
 
 def test_documented_rules_require_tier_3_and_fresh_evidence() -> None:
-    page = (Path(__file__).parents[3] / "docs" / "attestation.md").read_text()
+    page = (Path(__file__).parents[3] / "docs" / "node-reference.md").read_text()
+    page = page.partition("### Require a minimum tier\n")[2]
     rules = page.partition("```cedar\n")[2].partition("```")[0].replace('"health"', '"plain"')
     assert lint_rules(RULES + rules) == lint_rules(RULES)
     scenario = VoteScenario(

@@ -143,8 +143,11 @@ async def test_commands_in_audit_docs_run_as_written(temp_dir: Path, monkeypatch
         )
 
     monkeypatch.chdir(temp_dir)
-    auditor_guide = PAGE.with_name("verify.md").read_text().partition("## Compare with")[0]
-    steps = list(iter_page_steps(PAGE.read_text() + auditor_guide))
+    reference = PAGE.with_name("audit-reference.md").read_text()
+    subject_lookup = reference.partition("## Find decisions about a data subject\n")[2].partition("\n## ")[0]
+    auditor_guide = PAGE.with_name("verify.md").read_text()
+    report_check = auditor_guide.partition("## Verify a report\n")[2].partition("\n##")[0]
+    steps = list(iter_page_steps(subject_lookup + PAGE.read_text() + report_check))
     (added,) = (step.text for step in steps if isinstance(step, DocumentedFile))
     project = read_example_definitions().replace(
         "defs = dg.Definitions(assets=[", f"{added}\n\ndefs = dg.Definitions(assets=[triage, "

@@ -72,8 +72,9 @@ class ScreenshotCollector:
 
 
 def list_documented_screenshots() -> set[str]:
-    text = PAGE.read_text() + PAGE.with_name("privacy-officer.md").read_text()
-    return set(re.findall(r"\(pictures/([a-z-]+)\.png\)", text))
+    pages = (PAGE, PAGE.with_name("audit.md"), PAGE.with_name("audit-reference.md"))
+    text = "".join(page.read_text() for page in pages)
+    return set(re.findall(r"\(pictures/(page-[a-z-]+)\.png\)", text))
 
 
 @pytest.fixture

@@ -95,7 +95,7 @@ def test_step_waits_for_the_platform_to_renew_an_expired_token(north, monkeypatc
 
 
 def test_manual_trusts_an_issuer_with_a_private_ca(north, tmp_path):
-    trust, check = read_blocks("Trust another issuer", "sh", "workloads.md")
+    trust, check = read_blocks("Trust another issuer", "sh", "node-reference.md")
     _, *arguments = shlex.split(trust.replace("\\\n", "").partition(">")[0])
     options = dict(zip(arguments[3::2], arguments[4::2], strict=True))
     with run_workload_issuer(tls_directory=tmp_path) as issuer:
