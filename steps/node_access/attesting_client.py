@@ -26,7 +26,6 @@ from comity.node.client.evidence_schemas import (
     EvidenceRequest,
     EvidenceResponse,
 )
-from comity.protocol.decision_inputs.evidence import compute_evidence_binding, encode_output_statement
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.encoding import encode
 
@@ -127,6 +126,8 @@ class AttestingClient(NodeClient):
     def _sign_materialization(self, request: MaterializationRequest) -> MaterializationRequest:
         if self._key is None:
             return request
+        from comity.protocol.decision_inputs.evidence import encode_output_statement
+
         statement = encode_output_statement(
             request.asset, request.partition, bytes.fromhex(request.digest), request.size, request.bound_by
         )
@@ -147,6 +148,8 @@ class AttestingClient(NodeClient):
             else set[str]()
         )
         try:
+            from comity.protocol.decision_inputs.evidence import compute_evidence_binding
+
             challenges_request = ChallengesRequest(
                 intent, *(device.get_identity() if device is not None else ())
             )

@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 
 from comity.protocol.serialization.encoding import pack
 from comity.steps.engines.table import Table
-from comity.steps.storage.dataset_names import build_file_dataset_name
 from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion, StoredVersion
 from comity.steps.tables.formats import (
     FORMATS,
@@ -224,6 +223,9 @@ def measure_path(path: AnyPath) -> MeasuredVersion:
             file.seek(0)
             files[name] = [hashlib.file_digest(file, "sha256").digest(), file.tell()]
     size = sum(size for _, size in files.values())
+
+    from comity.steps.storage.dataset_names import build_file_dataset_name
+
     location = build_file_dataset_name(path)
     if list(files) == [""]:
         return MeasuredVersion(
