@@ -44,6 +44,9 @@ _EXIT_STATUS_HELP: Final = (
     f"[bold]Exit status:[/bold] 0 delivered; {NEGATIVE} refused, failed, or delivery not confirmed; {USAGE} invalid"
     f" option or setting; {UNREACHABLE} node unreachable; {DEFERRED} decision pending; 130 interrupted."
 )
+_FEED_OPTIONS_MESSAGE: Final = (
+    "--missing, --date, --sequence, and --yes apply only to recipients. Add --all or --recipient."
+)
 _SEQUENCE_HELP: Final = "With --recipient, the delivery's sequence number. The node continues from it."
 _DirectUpload = Annotated[
     bool,
@@ -185,9 +188,7 @@ def export(
         )
     if not is_feed_job:
         if missing or day or sequence or yes:
-            raise ConfigError(
-                "--missing, --date, --sequence, and --yes apply only to recipients. Add --all or --recipient."
-            )
+            raise ConfigError(_FEED_OPTIONS_MESSAGE)
         _run_single_export(at, options, attempt, bundle)
         return
     from comity.node.cli.running.export_feeds import FeedJob, FeedSelection

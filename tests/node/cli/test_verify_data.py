@@ -182,8 +182,9 @@ def forge_delivery(north, data, asset="released", *inputs, **claims):
 
 
 def test_documented_command_prints_documented_output(north):
-    page = (Path(__file__).parents[3] / "docs/verify.md").read_text().partition("## Verify a file")[2]
-    (example,) = iter_page_steps(page)
+    page = (Path(__file__).parents[3] / "docs/verify.md").read_text()
+    section = page.partition("## Verify a file that you received\n")[2].partition("\n## ")[0]
+    (example,) = iter_page_steps(section.replace("shop.example/exports/vendor", "north.example/released"))
     delivery = export(north, "released", file="vendor.csv")
     delivery.bundle.rename("vendor.bundle")
     arguments = example.command.replace("FINGERPRINT", delivery.fingerprint).split()[1:]
