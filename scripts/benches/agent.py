@@ -5,7 +5,8 @@ agent, so its first query includes the start of a runner, the permit and the ext
 
 With `--postgresql`, the table is in a temporary PostgreSQL server instead, which the node reads with a read-only login.
 Only the first query is measured, against a plain copy of the table to Parquet (`COPY` to CSV, streamed through Arrow).
-As for a dbt model, a table of up to a million rows is hashed in memory, and a larger one in the database.
+As for a dbt model, a table of up to a million rows is hashed in memory, and a larger one in the database. CPU
+time includes the database server, the node, its runner and sandbox, and `comity mcp`.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ import duckdb
 import pyarrow.csv
 import pyarrow.parquet
 
-from benches.figures import build_metric, describe_machine, format_metrics
+from benches.figures import build_metric, describe_machine, format_metrics, read_process_trees_cpu_s
 from comity.node.client import MaterializationRequest, NodeClient, OutputSpec, StartRequest, StepRequest
 from comity.node.dev.processes import build_child_env, get_comity_command, start_process, stop_processes
 from comity.node.node_dir.config import read_config, write_config
@@ -231,16 +232,23 @@ def measure_postgresql_round(
     """Time a plain copy of the PostgreSQL table, and then the first query of a new agent."""
     key = create_agent(member, name)
     file = key.with_suffix(".parquet")
+    assert member.process is not None
+    database_pid = int(Path(url.partition("host=")[2], "data/postmaster.pid").read_text().split()[0])
+    cpu_before = read_process_trees_cpu_s(database_pid) + time.process_time()
     began = time.perf_counter()
     copy_to_parquet(url, file)
     taken["first_alone"].append(time.perf_counter() - began)
+    taken["first_cpu_alone"].append(time.process_time() + read_process_trees_cpu_s(database_pid) - cpu_before)
     argv = [*get_comity_command(), "mcp", "--key", str(key)]
     server = start_process("comity mcp", argv, key.with_suffix(".log"), build_child_env(), speaks=True)
     try:
         session = McpSession(server)
+        pids = (database_pid, member.process.pid, server.pid)
+        cpu_before = read_process_trees_cpu_s(*pids)
         began = time.perf_counter()
         response = session.call_tool("query", sql=SQL)
         taken["first"].append(time.perf_counter() - began)
+        taken["first_cpu"].append(read_process_trees_cpu_s(*pids) - cpu_before)
         expected = duckdb.read_parquet(str(file)).query("visits", SQL).fetchall()
         if response["outcome"] != "restrict" or [r[1] for r in response["rows"]] != [r[1] for r in expected]:
             raise SystemExit(f"query: {response}")
@@ -281,7 +289,7 @@ def main() -> None:
     metrics = [
         *(
             build_metric(f"{what}_p50", median[what], "s", median[f"{what}_alone"])
-            for what in ("first", "further", "make", "after_make")
+            for what in ("first", "first_cpu", "further", "make", "after_make")
             if what in median
         ),
         *(

@@ -5,7 +5,9 @@ from __future__ import annotations
 import os
 import platform
 import statistics
+from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -31,6 +33,24 @@ def read_process_cpu_s(pid: int) -> float:
     """Return the CPU seconds that a running process has used. This requires Linux."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
+def read_process_trees_cpu_s(*roots: int) -> float:
+    """Return the CPU seconds of running processes and all their descendants, including those that have exited."""
+    children = defaultdict[int, list[int]](list)
+    ticks: dict[int, int] = {}
+    for process in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            fields = (process / "stat").read_text().rpartition(")")[2].split()
+            children[int(fields[1])].append(int(process.name))
+            ticks[int(process.name)] = sum(map(int, fields[11:15]))
+    pending = list(roots)
+    total = 0
+    while pending:
+        pid = pending.pop()
+        total += ticks[pid]
+        pending += children[pid]
+    return total / os.sysconf("SC_CLK_TCK")
 
 
 def compute_percentile(values: Sequence[float], share: float) -> float:
