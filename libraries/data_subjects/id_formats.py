@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter, defaultdict
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from typing import Final
 
@@ -107,6 +107,27 @@ def describe_id_formats(spellings: Iterable[tuple[str, str]]) -> IdFormats:
         prefix = get_entry_prefix(id_format)
         entries.update(prefix + text for text in remainders[id_format])
     return IdFormats(tuple(sorted(by_kind)), tuple(sorted(formats)), entries)
+
+
+def name_id_format(text: str) -> str:
+    """Return a normalized ID's kind and punctuation, such as `code -`, or for `007`, its kind and width."""
+    kind = _classify_id(text) if text else "blank"
+    if kind in (CODE, PUNCTUATED):
+        return f"{kind} {_NOT_PUNCTUATION.sub('', text)[:CODE_CHARACTERS_MAX]}"
+    if kind == NUMBER and text.startswith("0") and text != "0":
+        return f"{kind} {len(text)}"
+    return kind
+
+
+def has_other_format(text: str, formats: Collection[str]) -> bool:
+    """Check whether a normalized ID is unlike those of a column, given the results of `name_id_format` for some."""
+    own = name_id_format(text)
+    if own != NUMBER:
+        return own not in formats
+    # A number that is shorter than the column's padded ones has probably lost its leading zeros.
+    widths = [each.removeprefix(f"{NUMBER} ") for each in formats]
+    padded = [int(width) for width in widths if width.isdecimal()]
+    return len(text) < min(padded) if padded else own not in formats
 
 
 def _classify_id(text: str) -> str:

@@ -19,6 +19,9 @@ from comity.libraries.data_subjects.subject_index import (
 )
 
 PERSON_HASH_BYTES: Final = 8
+NORMALIZED_MARK: Final = 1
+UPPERCASE_MARK: Final = 2
+"""The bits that turn a person's hash into that of the ID's normalized spelling, or of that spelling in uppercase."""
 _COMPARED_HASHES_MAX: Final = 64
 """The largest range that is compared hash by hash. Halving a smaller range costs more than it saves."""
 _SEARCH_COST: Final = 20
@@ -31,6 +34,25 @@ def hash_person(key: bytes, person: str) -> int:
     """Hash an ID, so that the spellings that `without_listed` treats as equal have the same hash."""
     spelling = normalize_spelling(canonicalize_subject(person) or "")
     return int.from_bytes(hash_subject(key, spelling)[:PERSON_HASH_BYTES], "little")
+
+
+def hash_spelling(key: bytes, text: str) -> int:
+    """Hash one exact spelling of an ID. The two usual spellings are derived from the person's hash, to save an HMAC."""
+    normalized = normalize_spelling(canonicalize_subject(text) or "")
+    if text == normalized:
+        return hash_person(key, text) ^ NORMALIZED_MARK
+    if text == convert_to_ascii_upper(normalized):
+        return hash_person(key, text) ^ UPPERCASE_MARK
+    return hash_unusual_spelling(key, text)
+
+
+def hash_unusual_spelling(key: bytes, text: str) -> int:
+    """Return the result of `hash_spelling` for a string that is known to have neither of the two usual spellings."""
+    return int.from_bytes(hash_subject(key, f"\0spelling\0{text}")[:PERSON_HASH_BYTES], "little")
+
+
+def convert_to_ascii_upper(text: str) -> str:
+    return text.encode(errors="surrogatepass").upper().decode(errors="surrogatepass")
 
 
 def decode_hashes(data: bytes) -> Hashes:

@@ -32,7 +32,7 @@ operator_routes = create_role_routes("operator")
 async def list_erasure_keys(at: NodeContextParam, body: ErasureListRequest) -> Response:
     """List the keys with which a job must hash a recipient's list of erasures. The request needs no hashes."""
     search = await _open_search(at, body)
-    return build_json_response(ErasureKeysResponse(search.keys))
+    return build_json_response(ErasureKeysResponse(search.keys, search.formats))
 
 
 @routes.post("/erasure-lists", ErasureListResponse)

@@ -6,10 +6,10 @@ None of these types contains a person's ID.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, Literal
 
 HASHES_MAX: Final = 350_000
-"""The maximum number of hashes in one report of a list, so that it fits in a request."""
+"""The maximum number of hashes in one report of a list, so that it fits in a request. An ID has two per key."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,6 +24,8 @@ class ErasureKeysResponse:
     """The keys with which a recipient's files were indexed, by their check values."""
 
     keys: dict[str, bytes] = field(repr=False)
+    formats: list[str] = field(default_factory=list[str])
+    """The formats of the IDs in those files, as in `UploadedColumn`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,8 +47,10 @@ class ErasureListRequest:
     recipient: str
     people: int
     hashes: dict[str, bytes] = field(repr=False)
-    """For each key's check value, the hash of each person on the list, in the same order."""
+    """For each key's check value, the hash of each person on the list, each followed by that of its exact spelling."""
     target: NoticeTarget | None = None
+    other_formats: int = 0
+    """The number of IDs, at the end of the list, whose format is unlike those in the recipient's files."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,11 +63,20 @@ class ErasureListResponse:
     column: str = ""
     is_pseudonymized: bool = False
     positions: dict[str, list[int]] = field(default_factory=dict[str, list[int]])
-    """The people's positions in the list, by the `Spelling` in which the recipient got their IDs."""
+    """The people's positions in the list, by the `Spelling` in which the recipient got their IDs.
+
+    `mixed` means that it got exactly the spelling that the list has.
+    """
     waiting: int = 0
     """The number of people in a notice that is too large to be sent without a confirmation."""
     is_unmatched: bool = False
     """Whether the list has people, but none of them was found in the recipient's earlier files."""
+    by_hand: int = 0
+    """The number of people about whom someone has to tell the recipient."""
+    still_sent: int = 0
+    """The number of listed people who are in the files of the latest delivery."""
+    misformatted: int = 0
+    """The number of entries that match nobody, and whose format is unlike those in the recipient's files."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,13 +108,15 @@ class IndexKeyName:
 
 @dataclass(frozen=True, slots=True)
 class DeliveredNotice:
-    """A notice whose delivery was confirmed."""
+    """Some people of a notice whose delivery was confirmed, or of an operator's `--told-by-hand`."""
 
     recipient: str
     at: int
     keys: list[IndexKeyName]
     people: bytes = field(repr=False)
-    """The hashes, under each key, of its people, except those whom the recipient also knows in another form."""
+    """The hashes, under each key, of the people and their listed spellings."""
+    outcome: Literal["told", "told_by_hand", "still_sent"] = "told"
+    """`told` leaves out those whom the recipient also knows in another form, or got again together with the notice."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,10 +11,12 @@ from typing import Final, Literal, TypeAlias
 ColumnProblem: TypeAlias = Literal["column_missing", "pseudonymized", "invalid_ids", "too_many"]
 """Why a step couldn't index a column."""
 Spelling: TypeAlias = Literal["normalized", "upper", "mixed"]
-"""Whether all of a column's canonical IDs equal their normalized spelling, or all equal it in ASCII uppercase.
+"""Whether all of a column's IDs equal their normalized spelling, or all equal it in ASCII uppercase.
 
-A pseudonym is computed from the canonical ID, so it can't be reproduced from a match in a `mixed` column.
+A match in a `mixed` column doesn't show how the ID was written, so such a column's exact spellings are indexed too.
 """
+COLUMN_FORMATS_MAX: Final = 64
+"""The maximum number of ID formats that the index stores for a column."""
 IndexProblem: TypeAlias = (
     ColumnProblem
     | Literal[
@@ -62,6 +64,10 @@ class UploadedColumn:
     """The number of hashes."""
     problem: ColumnProblem | None = None
     spelling: Spelling = "mixed"
+    spellings: int = 0
+    """The number of hashes of exact spellings, which follow the people's hashes if `spelling` is `mixed`."""
+    formats: list[str] = field(default_factory=list[str])
+    """The formats of a sample of the IDs, such as `number` or `code -`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +81,7 @@ class PersonIndexRequest:
     columns: list[UploadedColumn]
     offset: int
     data: bytes = field(repr=False)
-    """The bytes at `offset` of the columns' hashes, which are concatenated, and ascend within each column."""
+    """The bytes at `offset` of the columns' hashes, which are concatenated, and ascend within each set."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -52,9 +52,9 @@ def report_attempt_failure(client: NodeClient, request: AttemptFailureRequest) -
     return client._post("/v1/attempt-failures", request, Attempt)
 
 
-def fetch_erasure_keys(client: NodeClient, request: ErasureListRequest) -> dict[str, bytes]:
-    """Fetch the keys with which to hash a recipient's list of erasures, by their check values."""
-    return client._post("/v1/erasure-keys", request, ErasureKeysResponse).keys
+def fetch_erasure_keys(client: NodeClient, request: ErasureListRequest) -> ErasureKeysResponse:
+    """Fetch the keys with which to hash a recipient's list of erasures, and the formats of its IDs."""
+    return client._post("/v1/erasure-keys", request, ErasureKeysResponse)
 
 
 def report_erasure_list(client: NodeClient, request: ErasureListRequest) -> ErasureListResponse:

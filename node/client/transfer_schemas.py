@@ -109,6 +109,27 @@ class SubjectRecipient(TypedDict):
     """The number of deliveries in the period. The files of one run for a recipient count as one."""
     told_at: int | None
     """When the recipient got an erasure notice for the person, if it got no rows of the person afterward."""
+    told_by_hand_at: int | None
+    """When an operator stated with `--told-by-hand` that someone had told the recipient, on the same condition."""
+    is_still_sent: bool
+    """Whether the person's last rows were sent together with an erasure notice, which therefore doesn't count."""
+    is_other_spelling: bool
+    """Whether the recipient got only another spelling of the ID, in a column of mixed spellings. If the IDs are
+    case-sensitive, those rows are about someone else.
+    """
+
+
+class WrittenExport(TypedDict):
+    """An export that was written with the person's rows, but has neither a declared recipient nor a recorded upload."""
+
+    asset: str
+    """The asset."""
+    first_at: int
+    """When it was first written with the person in the period."""
+    last_at: int
+    """When it was last written with the person in the period."""
+    times: int
+    """How often it was written with the person in the period."""
 
 
 class UnsearchedData(TypedDict):
@@ -151,6 +172,8 @@ class RecipientReport(TypedDict):
     """The number of sent versions that were searched."""
     recipients: list[SubjectRecipient]
     """The recipients of the person's rows, in the order of their first deliveries."""
+    written_exports: list[WrittenExport]
+    """The exports with the person's rows for which Comity knows of no recipient. Another job may have sent them."""
     not_searched: list[UnsearchedData]
     """The data that left in the period and wasn't searched."""
     unknown_periods: list[UnsearchedPeriod]

@@ -24,12 +24,13 @@ class Notice:
     """A notice to one recipient, or an operator's statement that someone has told that recipient.
 
     Attributes:
-        people: The hashes of its people, under every key of the recipient's files.
+        people: The hashes of its people and their listed spellings, under every key of the recipient's files.
         attempt_numbers: The latest attempt of each export before the notice. A later file needs a new notice.
         form: How the IDs are written, as in `SentFile.forms`.
         asset, version: The IDs of the export and the record of the file that the notice accompanies.
         record: The ID of the latest observation about the notice.
-        keys, told_people: As `keys` and `people` in `DeliveredNotice`.
+        keys: As in `DeliveredNotice`.
+        told_people, still_sent_people: Its `people`, for the outcomes `told` and `still_sent`.
     """
 
     number: int
@@ -46,6 +47,7 @@ class Notice:
     record: str = ""
     keys: list[IndexKeyName] = field(default_factory=list[IndexKeyName])
     told_people: bytes = field(default=b"", repr=False)
+    still_sent_people: bytes = field(default=b"", repr=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +61,10 @@ class Backlog:
         is_waiting: Whether the notice needs a confirmation.
         is_unsearched: Whether the recipient got files that the person index doesn't cover.
         told_listed: The value of `listed` when an operator last stated that someone had told the recipient.
+        untold_hashes: The `untold` people as in a job's report, so that they remain if they leave the list.
+        still_sent: The number of listed people in the latest files that a job prepared.
+        due_unsent: The number of `due` people who aren't among them.
+        misformatted: The number of entries that match nobody, and have an unusual format.
     """
 
     listed: int = 0
@@ -71,6 +77,13 @@ class Backlog:
     is_unsearched: bool = False
     told_listed: int = 0
     untold: int = 0
+    untold_hashes: dict[str, bytes] = field(default_factory=dict[str, bytes], repr=False)
+    keys: list[IndexKeyName] = field(default_factory=list[IndexKeyName])
+    still_sent: int = 0
+    still_sent_people: bytes = field(default=b"", repr=False)
+    due_unsent: int = 0
+    misformatted: int = 0
+    misformatted_people: bytes = field(default=b"", repr=False)
 
 
 def list_notices(core: CoalitionCore, recipient: str) -> list[Notice]:
@@ -84,10 +97,15 @@ def list_notices(core: CoalitionCore, recipient: str) -> list[Notice]:
 def list_delivered_notices(core: CoalitionCore) -> list[DeliveredNotice]:
     delivered: list[DeliveredNotice] = []
     for key in list_recipient_rows(core):
-        confirmed = [notice for notice in list_notices(core, key) if notice.status == "delivered"]
-        delivered += (
-            DeliveredNotice(key, notice.at, notice.keys, notice.told_people) for notice in confirmed
-        )
+        for notice in list_notices(core, key):
+            if notice.status == "by_hand":
+                delivered.append(DeliveredNotice(key, notice.at, notice.keys, notice.people, "told_by_hand"))
+            elif notice.status == "delivered":
+                delivered.append(DeliveredNotice(key, notice.at, notice.keys, notice.told_people))
+                if notice.still_sent_people:
+                    delivered.append(
+                        DeliveredNotice(key, notice.at, notice.keys, notice.still_sent_people, "still_sent")
+                    )
     return delivered
 
 

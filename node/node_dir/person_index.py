@@ -8,7 +8,7 @@ call opens its own connection, so any thread or process may make it. `person_sea
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Collection, Generator, Iterable, Iterator, Sequence
+from collections.abc import Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from typing import Final
@@ -44,6 +44,8 @@ CREATE TABLE IF NOT EXISTS person_columns (
     problem TEXT,
     person_set INTEGER,
     spelling TEXT NOT NULL,
+    spelling_set INTEGER,
+    formats TEXT NOT NULL,
     PRIMARY KEY (record, name, kind)
 ) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS person_sets (
@@ -78,6 +80,8 @@ class IndexedColumn:
         people: The number of distinct IDs.
         problem: Why the column's hashes are missing or, if it is `expired`, incomplete.
         person_set: The row that has the hashes, if there are any.
+        spelling_set: For a `mixed` column, the row that has the hashes of its exact spellings.
+        formats: The formats of a sample of the IDs, one on each line.
     """
 
     name: str
@@ -88,6 +92,8 @@ class IndexedColumn:
     problem: IndexProblem | None = None
     person_set: int | None = None
     spelling: Spelling = "mixed"
+    spelling_set: int | None = None
+    formats: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,7 +133,8 @@ def open_person_index(home: NodeDirectory, *, for_writing: bool = False) -> Gene
 def read_columns(database: sqlite3.Connection, record: bytes) -> list[IndexedColumn]:
     rows = database.execute(
         "SELECT name, kind, salt, key_check, people, CASE WHEN is_expired THEN 'expired' ELSE problem END,"
-        " person_set, spelling FROM person_columns LEFT JOIN person_sets ON id = person_set WHERE record = ?",
+        " person_set, spelling, spelling_set, formats"
+        " FROM person_columns LEFT JOIN person_sets ON id = person_set WHERE record = ?",
         (record,),
     )
     return [IndexedColumn(*row) for row in rows]
@@ -151,15 +158,26 @@ def read_upload_parts(home: NodeDirectory, record: bytes, end: int) -> bytes | N
 
 
 def save_version(
-    home: NodeDirectory, version: VersionToIndex, columns: Iterable[tuple[IndexedColumn, Hashes]]
+    home: NodeDirectory,
+    version: VersionToIndex,
+    columns: Iterable[tuple[IndexedColumn, Hashes]],
+    spellings: Mapping[IndexedColumn, Hashes] | None = None,
 ) -> None:
-    """Save all columns of a version, each with its sorted hashes, or none. A version's index is never replaced."""
+    """Save all columns of a version, each with its sorted hashes, or none. A version's index is never replaced.
+
+    Args:
+        spellings: The sorted hashes of the exact spellings in each `mixed` column.
+    """
     with open_person_index(home, for_writing=True) as database:
         database.executemany("DELETE FROM person_uploads WHERE record = ?", zip(version.records))
         if any(read_columns(database, record) for record in version.records):
             return
         for column, hashes in columns:
-            person_set = None if column.problem else _save_set(database, version, column, hashes)
+            series = f"{version.asset} {column.check} {column.name}"
+            person_set = None if column.problem else _save_set(database, version, series, hashes)
+            spelling_set = None
+            if spellings and spellings.get(column) and not column.problem:
+                spelling_set = _save_set(database, version, f"spellings {series}", spellings[column])
             row = (
                 column.name,
                 column.kind,
@@ -168,17 +186,19 @@ def save_version(
                 len(hashes),
                 column.problem,
                 person_set,
+                column.spelling,
+                spelling_set,
+                column.formats,
             )
             database.executemany(
-                "INSERT INTO person_columns VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)",
-                [(record, *row, column.spelling) for record in version.records],
+                "INSERT INTO person_columns VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
+                [(record, *row) for record in version.records],
             )
 
 
 def _save_set(
-    database: sqlite3.Connection, version: VersionToIndex, column: IndexedColumn, hashes: Hashes
+    database: sqlite3.Connection, version: VersionToIndex, series: str, hashes: Hashes
 ) -> int | None:
-    series = f"{version.asset} {column.check} {column.name}"
     # A partition is most like its own previous version. A new one, such as a day, is most like the latest partition.
     previous = database.execute(
         "SELECT id FROM person_sets WHERE series = ? AND base IS NULL AND NOT is_expired AND at <= ?"

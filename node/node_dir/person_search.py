@@ -9,11 +9,11 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from typing import Literal, TypeAlias
 
-from comity.libraries.data_subjects.person_hashes import hash_person
+from comity.libraries.data_subjects.person_hashes import hash_person, hash_spelling
 from comity.libraries.data_subjects.subject_index import hash_subject
 from comity.node.client.person_index_schemas import IndexProblem
 from comity.node.node_dir.data_keys import derive_data_key
@@ -33,10 +33,14 @@ class PersonFinding:
     Attributes:
         columns: The casefolded names of the columns that contain the person's ID.
         problem: If no column is known to contain the ID, why the version may contain the person anyway.
+        is_mixed: Whether one of `columns` has mixed spellings, so that the ID may be case-sensitive.
+        is_other_spelling: Whether all of them do, and have only another spelling, which may identify someone else.
     """
 
     columns: tuple[str, ...] = ()
     problem: IndexProblem | None = None
+    is_mixed: bool = field(default=False, compare=False)
+    is_other_spelling: bool = False
 
 
 def list_id_kinds(home: NodeDirectory) -> list[str]:
@@ -93,18 +97,42 @@ def search_person(
     home: NodeDirectory, records: Collection[bytes], kind: str, person: str
 ) -> dict[bytes, PersonFinding]:
     """Search versions for a person's ID, which matches as in `without_listed`."""
-    found: dict[bytes, list[str]] = {}
+    found: dict[bytes, list[IndexedColumn]] = {}
     try:
         versions = list_indexed_columns(home, records)
         matches = iter_contained_hashes(home, versions, kind, lambda key: {hash_person(key, person)})
         for record, column, _ in matches:
-            found.setdefault(record, []).append(column.name)
+            found.setdefault(record, []).append(column)
+        matches = iter_contained_hashes(
+            home, select_spelling_sets(found), kind, lambda key: {hash_spelling(key, person)}
+        )
+        exact = {record for record, _, _ in matches}
     except StoreError:
         return dict.fromkeys(records, PersonFinding(problem="unreadable"))
+
+    has_case = person.lower() != person.upper()
+    findings: dict[bytes, PersonFinding] = {}
+    for record, columns in versions.items():
+        if record not in found:
+            findings[record] = PersonFinding(problem=find_index_problem(columns, kind))
+            continue
+        is_mixed = [column.spelling == "mixed" for column in found[record]]
+        findings[record] = PersonFinding(
+            tuple(sorted(column.name for column in found[record])),
+            is_mixed=any(is_mixed),
+            is_other_spelling=has_case and all(is_mixed) and record not in exact,
+        )
+    return findings
+
+
+def select_spelling_sets(
+    versions: Mapping[bytes, Collection[IndexedColumn]],
+) -> dict[bytes, list[IndexedColumn]]:
+    """Return the columns with which `iter_contained_hashes` searches exact spellings instead of people."""
     return {
-        record: PersonFinding(tuple(sorted(found[record])))
-        if record in found
-        else PersonFinding(problem=find_index_problem(columns, kind))
+        record: [
+            replace(each, person_set=each.spelling_set) for each in columns if each.person_set is not None
+        ]
         for record, columns in versions.items()
     }
 

@@ -54,8 +54,15 @@ def _iter_erasure_problems(core: CoalitionCore, recipient: PublishedRecipient) -
     command = f"comity export --recipient {quote_for_shell(entry.key)}"
     is_stopped = recipient.state in ("ended", "removed")
     problems: dict[str, tuple[str, str]] = {}
-    if backlog.due and not is_stopped:
-        sentence = f"{entry.name} hasn't been told about {format_count(backlog.due, 'erasure')}."
+    if backlog.still_sent and not is_stopped:
+        sentence = (
+            f"{entry.name} is still being sent {format_count(backlog.still_sent, 'erased ID')}, so no notice counts"
+            " for those people. Delete them from the source, or put them on the feed's opt-out list first."
+        )
+        problems["still sent"] = (sentence, command)
+    due = backlog.due if backlog.is_waiting else backlog.due_unsent
+    if due and not is_stopped:
+        sentence = f"{entry.name} hasn't been told about {format_count(due, 'erasure')}."
         problems["notice"] = (sentence, command)
         if backlog.is_waiting:
             sentence += " The notice is for more than a tenth of its people, so it waits for a confirmation."
@@ -67,10 +74,17 @@ def _iter_erasure_problems(core: CoalitionCore, recipient: PublishedRecipient) -
         reason = (
             "it gets no more files"
             if is_stopped
-            else "it has no confirmed ID or pseudonym that a notice can list"
+            else "the list has no ID that it is confirmed to have in exactly that spelling and form"
         )
         sentence = f"Someone has to tell {who} about {format_count(by_hand, 'erasure')}, because {reason}."
         problems["by hand"] = (sentence, f"{command} --told-by-hand")
+    if backlog.misformatted:
+        sentence = (
+            f"The list of erasures of {entry.name} has {format_count(backlog.misformatted, 'row')} with a missing ID,"
+            " a note, or another format than its files, matching nobody. Write each ID as the source does. If the"
+            " rows are right, add --told-by-hand to the command."
+        )
+        problems["format"] = (sentence, command)
     if backlog.is_unsearched and backlog.listed not in (0, backlog.told_listed):
         sentence = f"Someone has to check whether {who} received erased people, because it got files without an index."
         problems["unsearched"] = (sentence, f"{command} --told-by-hand")

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Final, Literal
 
 from comity.attestation.state_machines.invalidation import get_retraction_outcomes
+from comity.node.access_checks.list_losses import find_opt_out_lists
 from comity.node.client.subject_index_schemas import DecisionInput, IndexedPage, IndexedVersion
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import iter_cross_coalition_inputs
@@ -27,8 +28,10 @@ def list_indexed_versions_page(core: CoalitionCore, asset: str, after: int) -> I
     """Return one page of the versions that have an index of the people that their rows are about.
 
     The page covers one asset, or all assets if `asset` is empty. It starts after the store's row number `after`.
+    An opt-out list records people's own choices, so it is left out, unless it is named or has input assets.
     """
     asset_filter = resolve_asset_id(core, asset) if asset else ""
+    opt_out_lists = set[str]() if asset else find_opt_out_lists(core)
     inputs = 0
     versions: list[IndexedVersion] = []
     rows = core.store.list_versions_with_subjects(core.coalition, after, PAGE_RECORDS)
@@ -36,6 +39,8 @@ def list_indexed_versions_page(core: CoalitionCore, asset: str, after: int) -> I
         version = (
             core.record_set.get(row.id, MaterializationRecord) if row.member == core.identity.member else None
         )
+        if version is not None and version.body.asset in opt_out_lists and not version.body.inputs:
+            continue
         if version is not None and asset_filter in ("", version.body.asset):
             versions.append(_describe_indexed_version(core, version))
             inputs += len(versions[-1]["inputs"])

@@ -25,6 +25,7 @@ from comity.node.derived_state.deliveries import find_route
 from comity.node.derived_state.disclosure_rules import How, RecipientName
 from comity.node.derived_state.export_entries import is_export_entry
 from comity.node.derived_state.locations import get_directory
+from comity.node.derived_state.shares import list_sharing_coalitions
 from comity.node.derived_state.versions import Version
 from comity.node.views.delivery_attempts import AttemptIndex, identify_attempt
 from comity.node.views.outflow import BATCH_SIZE, EgressEvent, EgressTracker
@@ -218,6 +219,9 @@ class _TransferCollector:
             return
         if contents.columns or contents.is_adopted:
             self._table_exports.add(asset)
+            # A share records each download itself, so merely writing its version sends nothing.
+            if not contents.declared_recipients and list_sharing_coalitions(self._first, asset):
+                return
             for name in contents.declared_recipients or [""]:
                 route = replace(self._build_route("export", "declared", facts), name=name)
                 self.routes[route].add(Transfer(event.at, facts.slot, event.record.hex()))

@@ -237,6 +237,7 @@ class Export:
             check=check,
             attempt=self._attempt,
             report=self.report,
+            writer=output.writer,
         )
 
     @property

@@ -9,12 +9,21 @@ from __future__ import annotations
 import hashlib
 import io
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import asdict, replace
+from itertools import chain
 from typing import Any, Final
 
-from comity.libraries.data_subjects.person_hashes import encode_hashes, hash_person
-from comity.libraries.data_subjects.subject_index import normalize_spelling
+from comity.libraries.data_subjects.id_formats import has_other_format
+from comity.libraries.data_subjects.person_hashes import (
+    convert_to_ascii_upper,
+    encode_hashes,
+    hash_person,
+    hash_spelling,
+)
+from comity.libraries.data_subjects.subject_index import canonicalize_subject, normalize_spelling
 from comity.libraries.openpgp import strip_encrypted_suffix
+from comity.libraries.phrases import format_count
 from comity.node.client import CodedReason, NodeClient, NodeError, PermittedOutput
 from comity.node.client.erasure_schemas import (
     HASHES_MAX,
@@ -37,13 +46,16 @@ from comity.steps.export.command import report_file_errors
 from comity.steps.export.file_source import FileSource
 from comity.steps.export.file_urls import FileUrl
 from comity.steps.export.filter_lists import ListImport
+from comity.steps.export.layout_storage import ExportWriter
 from comity.steps.export.packing import StagedFile
 from comity.steps.export.report import ExportReport
 from comity.steps.export.source import Source
 from comity.steps.lifecycle.errors import StepDeferred, StepRefused, translate_node_error
 from comity.steps.python_api.step import Version, log
 from comity.steps.tables.arrow import pa, serialize_table
-from comity.steps.tables.batches import to_batches
+from comity.steps.tables.batches import BatchedTable, to_batches
+from comity.steps.tables.csv_batches import has_raw_cells
+from comity.steps.tables.csv_cells import STREAMED_CELLS_METADATA
 from comity.steps.tables.csv_header import ExpectedColumns
 from comity.steps.tables.formats import CsvSettings
 from comity.steps.tables.layout_writer import LayoutWriter
@@ -74,32 +86,73 @@ class ErasureList:
             with source.open_snapshot():
                 ids = reader.read_ids(source.open_reader())
             subjects = collect_subjects(ids.column_names[0], ids.column_names, lambda _: [ids])
-        self._written = {normalize_spelling(text): text for text in sorted(subjects.texts)}
-        self._ids = sorted(filter(None, self._written))
+        # An empty string stands for the rows without an ID, so that they are reported like any other format.
+        texts = [*subjects.texts, ""] if subjects.has_blanks else subjects.texts
+        self._normalized = {text: normalize_spelling(text) for text in texts}
+        self._ids = sorted(texts)
 
-    def _spell(self, normalized: str, spelling: str) -> str:
-        if spelling == "upper":
-            return normalized.encode().upper().decode()
-        # Beyond its letter case, the list's spelling may have text that the recipient never got.
-        written = self._written[normalized]
-        return written if spelling == "mixed" and written.lower() == normalized else normalized
+    def _spell(self, position: int, spelling: str) -> str:
+        """Return a listed ID in a spelling that the node has found in the recipient's files."""
+        text = self._ids[position]
+        if spelling == "mixed":
+            return text
+        return (
+            convert_to_ascii_upper(self._normalized[text]) if spelling == "upper" else self._normalized[text]
+        )
 
     def report(self, target: NoticeTarget | None = None) -> ErasureListResponse:
         """Send the list's hashes to the node, which plans a notice if there is a `target`."""
         request = ErasureListRequest(self._entry.key, len(self._ids), {}, target)
         try:
-            keys = fetch_erasure_keys(self._client, request)
-            if len(keys) * len(self._ids) > HASHES_MAX:
+            index = fetch_erasure_keys(self._client, request)
+            people_max = HASHES_MAX // (2 * len(index.keys) or 1)
+            if len(self._ids) > people_max:
                 text = (
-                    f"The list of erasures of {self._entry.key} has more than {HASHES_MAX // len(keys):,} people."
+                    f"The list of erasures of {self._entry.key} has more than {people_max:,} people."
                     f" In comity/{RECIPIENTS_FILE}, replace it with a view or a file of the recent erasures."
                 )
                 raise StepRefused(text, [CodedReason("export_not_sendable", message=text)])
-            for check, key in keys.items():
-                request.hashes[check] = encode_hashes(hash_person(key, person) for person in self._ids)
-            return report_erasure_list(self._client, request)
+
+            # The node expects the IDs in other formats at the end.
+            unusual = set[str]()
+            if index.formats:
+                unusual = {
+                    each for each in self._ids if has_other_format(self._normalized[each], index.formats)
+                }
+            self._ids.sort(key=unusual.__contains__)
+            for check, key in index.keys.items():
+                pairs = ((hash_person(key, each), hash_spelling(key, each)) for each in self._ids)
+                request.hashes[check] = encode_hashes(chain.from_iterable(pairs))
+            return report_erasure_list(self._client, replace(request, other_formats=len(unusual)))
         except NodeError as exc:
             raise translate_node_error(StepRefused, "Cannot check the list of erasures", exc) from exc
+
+    def update_backlog(self) -> None:
+        """Report the list after a delivery has ended, and warn about the people who need someone's attention."""
+        backlog = self.report()
+        key = self._entry.key
+        if backlog.still_sent:
+            log.warning(
+                "Comity: The files of %s still have %s from its list of erasures. Delete those people from the source,"
+                " or put them on the feed's opt-out list.",
+                key,
+                format_count(backlog.still_sent, "ID"),
+            )
+        if backlog.misformatted:
+            log.warning(
+                "Comity: The list of erasures of %s has %s with a missing ID, a note, or another format than its"
+                " files, as in `C-1001` for `C1001`, matching nobody. Write each ID as the source does.",
+                key,
+                format_count(backlog.misformatted, "row"),
+            )
+        if backlog.by_hand:
+            log.warning(
+                "Comity: Someone has to tell %s about %s that no notice can list. Afterward, run `comity export"
+                " --recipient %s --told-by-hand`.",
+                key,
+                format_count(backlog.by_hand, "erasure"),
+                key,
+            )
 
     def stage_notice(
         self,
@@ -142,11 +195,12 @@ class ErasureList:
         column = next(each for each in file.version.columns if each.casefold() == plan.column)
         ids: list[str] = []
         for spelling, positions in plan.positions.items():
-            ids += (self._spell(self._ids[position], spelling) for position in positions)
+            ids += (self._spell(position, spelling) for position in positions)
         content = replace(destination, path=strip_encrypted_suffix(name))
         with report_file_errors("Cannot write the erasure notice"):
             table = pa.table({column: _apply_masks(ids, column, permitted, plan)}).sort_by(column)
-            data, heading = _format_notice(table, feed.layout, content)
+            table = _convert_to_feed_type(table, file.writer)
+            data, heading = _format_notice(table, feed.layout, file.writer, content)
 
         digest = hashlib.sha256(data).hexdigest()
         report.version = Version(NOTICE_LABEL, "", "", table.num_rows, (heading,), (), 0)
@@ -189,11 +243,31 @@ def _apply_masks(ids: list[str], column: str, permitted: PermittedOutput, plan: 
     )
 
 
-def _format_notice(table: Any, feed_layout: FileLayout, content: FileUrl) -> tuple[bytes, str]:
+def _convert_to_feed_type(table: Any, writer: ExportWriter) -> Any:
+    """Give the IDs their feed's numeric type, because a layout formats and quotes a column according to its type."""
+    column = table.column_names[0]
+    if writer.schema is None or column not in writer.schema.names:
+        return table
+    kind = writer.schema.field(column).type
+    if pa.types.is_integer(kind) or pa.types.is_floating(kind) or pa.types.is_decimal(kind):
+        # Earlier files may have had IDs that this type would change, such as `007`.
+        with suppress(pa.ArrowException):
+            numbers = table[column].cast(kind)
+            if list(map(canonicalize_subject, numbers.to_pylist())) == table[column].to_pylist():
+                return pa.table({column: numbers})
+    return table
+
+
+def _format_notice(
+    table: Any, feed_layout: FileLayout, writer: ExportWriter, content: FileUrl
+) -> tuple[bytes, str]:
     """Return the file in its feed's layout, and its column's heading."""
     column = table.column_names[0]
     if content.file_format == "parquet":
         return serialize_table(table, "parquet"), column
     own = [each for each in feed_layout.columns if each.column.casefold() == column.casefold()][:1]
     layout = resolve_layout(replace(feed_layout, columns=own), content.path.rpartition("/")[2])
-    return b"".join(LayoutWriter(to_batches(table), layout).iter_chunks()), own[0].heading if own else column
+    if writer.schema is not None and has_raw_cells(BatchedTable(writer.schema, iter(()))):
+        table = table.replace_schema_metadata(STREAMED_CELLS_METADATA)
+    chunks = LayoutWriter(to_batches(table), layout, writer.numbers).iter_chunks()
+    return b"".join(chunks), own[0].heading if own else column

@@ -38,6 +38,10 @@ class ExportWriter:
     _stable_types: dict[str, Any] = field(default_factory=dict[str, Any])
     _replaced: Collection[str] = ()
     _kinds: dict[str, ColumnKind] = field(default_factory=dict[str, ColumnKind])
+    schema: Any = None
+    """The schema of the rows that were written, if any."""
+    numbers: Collection[str] = ()
+    """As for `LayoutWriter`."""
 
     def describe_types(self, *, accepts_changes: bool) -> ColumnTypes:
         """Return the types of the columns that have been formatted, for the node's last check."""
@@ -59,13 +63,16 @@ class ExportWriter:
 
     def with_stable_types(self, table: Table | BatchedTable) -> Table | BatchedTable:
         cast = partial(cast_to_stable_types, types=self._select_stable_types(table.schema))
+        self.schema = cast(table.schema.empty_table()).schema
         if isinstance(table, BatchedTable):
-            return BatchedTable(cast(table.schema.empty_table()).schema, map(cast, table.tables))
+            return BatchedTable(self.schema, map(cast, table.tables))
         return cast(table)
 
     def iter_text(self, table: BatchedTable) -> Iterator[bytes]:
         types = self._select_stable_types(table.schema)
         numbers = [name for name, kind in types.items() if pa.types.is_decimal(kind)]
+        self.schema = table.schema
+        self.numbers = numbers
         self._kinds = list_column_kinds(table.schema, self.layout, numbers)
         return LayoutWriter(table, self.layout, numbers).iter_chunks()
 

@@ -22,6 +22,7 @@ from comity.steps.export.attempts import ExportAttempt
 from comity.steps.export.destinations import CHUNK_BYTES, compress_chunks, read_verified_chunks
 from comity.steps.export.encryption import encrypt_chunks
 from comity.steps.export.file_urls import FileUrl
+from comity.steps.export.layout_storage import ExportWriter
 from comity.steps.export.report import ExportReport
 from comity.steps.python_api.step import Version
 
@@ -36,6 +37,7 @@ class StagedFile:
         destination: The ZIP file, if `report` has a name within one.
         is_gzipped: Whether the recipient gets the file compressed with gzip.
         key: The OpenPGP key to which the file is encrypted, if any.
+        writer: Has the types of the columns, so that a notice can write its IDs in the same way.
     """
 
     file: BinaryIO
@@ -48,6 +50,7 @@ class StagedFile:
     check: SendCheckRequest | NoticeFileRequest
     attempt: ExportAttempt
     report: ExportReport
+    writer: ExportWriter
 
 
 @dataclass(frozen=True, slots=True)

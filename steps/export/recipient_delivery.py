@@ -128,13 +128,17 @@ class RecipientDelivery:
 
     def _update_backlog(self) -> None:
         """Let the node work out whom the recipient still hasn't been told about, now that the delivery has ended."""
-        if self._erasures is not None and not self._is_dry_run:
-            try:
-                self._erasures.report()
-            except ComityError as exc:
-                log.warning(
-                    "Comity: The warnings about the erasures of %s may be outdated. %s", self._entry.key, exc
-                )
+        settings = self._entry.erasures
+        # An unreadable list has already failed the delivery.
+        if settings is None or self._is_dry_run or (self._erasures is None and self.notice is not None):
+            return
+        try:
+            # Even a delivery that failed early reads the list, which may no longer have today's people tomorrow.
+            (self._erasures or ErasureList(self._client, self._entry, settings)).update_backlog()
+        except ComityError as exc:
+            log.warning(
+                "Comity: The warnings about the erasures of %s may be outdated. %s", self._entry.key, exc
+            )
 
     @contextmanager
     def _blame(self, runs: Sequence[FeedRun]) -> Generator[None]:

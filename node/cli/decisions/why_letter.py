@@ -24,6 +24,10 @@ _BASES: Final[dict[DeliveryBasis, str]] = {
     "possibly_delivered": "We may have sent data about you {}. We have no confirmation that it arrived.",
     "declared": "We prepared data about you for this recipient {}. Our records do not confirm that it arrived.",
 }
+_OTHER_SPELLING: Final = (
+    "Our records show data for this recipient {}, under an identifier that is written differently from yours, for"
+    " example in capital letters. We cannot confirm that it is about you."
+)
 _TREATMENTS: Final = {
     "unchanged": "Sent as stored",
     "pseudonymized": "Replaced with a code that stands for the value",
@@ -84,6 +88,8 @@ def _describe_recipient(recipient: SubjectRecipient) -> list[str]:
     times = "once" if recipient["deliveries"] == 1 else format_count(recipient["deliveries"], "time")
     when = f"{times}, {format_days(recipient['first_at'], recipient['last_at'])}"
     details = [_BASES[recipient["basis"]].format(when)]
+    if recipient["is_other_spelling"]:
+        details = [_OTHER_SPELLING.format(when)]
     if recipient["contact"]:
         details.append(f"Contact: {escape_inline(recipient['contact'])}")
     if recipient["purpose"]:

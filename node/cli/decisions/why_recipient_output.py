@@ -20,6 +20,13 @@ from comity.node.client.transfer_schemas import (
 )
 from comity.node.messages.escaping import escape_inline, quote_for_shell, quote_if_needed
 
+FORMAT_HINT: Final = (
+    "An ID matches only in the format that the source has, with any prefix, punctuation, and leading zeros."
+)
+OTHER_SPELLING_WARNING: Final = (
+    "Only another spelling of this ID was sent, such as one in another case. If your IDs are case-sensitive, those rows"
+    " are about someone else."
+)
 _BASES: Final[dict[DeliveryBasis, str]] = {
     "delivered": "delivered",
     "possibly_delivered": "possibly delivered",
@@ -76,6 +83,13 @@ def describe_kind_choice(report: RecipientReport) -> str:
 def print_recipient_report(out: Console, report: RecipientReport) -> None:
     for recipient in report["recipients"]:
         out.print(*map(VerbatimText, _format_recipient(recipient)), "")
+    for export in report["written_exports"]:
+        when = f"{format_count(export['times'], 'time')} {format_days(export['first_at'], export['last_at'])}"
+        text = (
+            f"{export['asset']} was written with this person's rows {when}. Comity doesn't know of a recipient, so"
+            " check whether another job sent it."
+        )
+        out.print(VerbatimText(text), "")
 
     gaps = [_format_gap(gap) for gap in report["not_searched"]]
     for period in report["unknown_periods"]:
@@ -94,6 +108,8 @@ def print_recipient_report(out: Console, report: RecipientReport) -> None:
     )
     if choice := describe_kind_choice(report):
         out.print(VerbatimText(choice))
+    elif report["versions_searched"] and not report["recipients"] and not report["written_exports"]:
+        out.print(FORMAT_HINT)
     if not report["is_complete"]:
         out.print(
             "The list of recipients is incomplete, because personal data may have left without being searched."
@@ -105,7 +121,7 @@ def _format_recipient(recipient: SubjectRecipient) -> list[str]:
     name = recipient["name"] or recipient["destination"]
     basis = _BASES[recipient["basis"]]
     if not name and recipient["basis"] == "declared":
-        basis = "written as an export"
+        basis = "sent by an upload step"
     times = format_count(recipient["deliveries"], "time")
     days = format_days(recipient["first_at"], recipient["last_at"])
     lines = [f"{escape_inline(name) or 'An unrecorded recipient'}: {basis} {times}, {days}"]
@@ -117,9 +133,20 @@ def _format_recipient(recipient: SubjectRecipient) -> list[str]:
             f"{', '.join(map(quote_if_needed, names))} ({treatment})"
             for treatment, names in group_columns(recipient).items()
         ),
-        "erasure": f"told on {format_day(recipient['told_at'])}" if recipient["told_at"] else "",
+        "erasure": _describe_erasure(recipient),
+        "spelling": OTHER_SPELLING_WARNING if recipient["is_other_spelling"] else "",
     }
     return lines + [f"  {label:<9} {value}" for label, value in facts.items() if value]
+
+
+def _describe_erasure(recipient: SubjectRecipient) -> str:
+    if recipient["told_at"]:
+        return f"told on {format_day(recipient['told_at'])}"
+    if recipient["told_by_hand_at"]:
+        return f"told by hand, as recorded on {format_day(recipient['told_by_hand_at'])}"
+    if recipient["is_still_sent"]:
+        return "not told, because this person is still being sent. Delete them from the source, and rerun the feed."
+    return ""
 
 
 def _format_gap(gap: UnsearchedData) -> str:

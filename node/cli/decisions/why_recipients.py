@@ -9,6 +9,7 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, TypeAlias
 
+from comity.node.client.erasure_schemas import DeliveredNotice
 from comity.node.client.person_index_schemas import IndexProblem
 from comity.node.client.recipient_client import fetch_delivered_notices
 from comity.node.client.transfer_schemas import (
@@ -21,10 +22,11 @@ from comity.node.client.transfer_schemas import (
     TransfersResponse,
     UnsearchedData,
     UnsearchedPeriod,
+    WrittenExport,
 )
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.person_search import PersonFinding, list_id_kinds, search_person
-from comity.node.node_dir.told_times import find_told_times
+from comity.node.node_dir.told_times import find_notices_about
 from comity.protocol.errors import ConfigError, StoreError
 from comity.protocol.serialization.name_escaping import unescape_asset_names
 
@@ -78,7 +80,9 @@ def find_recipients(
     findings = _search_versions(home, {each.record for _, each in sent}, kinds.values(), person)
 
     # Sort each transfer in the period by its result.
-    matches = defaultdict[tuple[str, ...], _Sent](list)
+    matches = defaultdict[tuple[str | bool, ...], _Sent](list)
+    written = defaultdict[str, list[Transfer]](list)
+    uploaded = {transfer.record for route, transfer in sent if route.channel == "upload"}
     gaps = defaultdict[tuple[str, Channel, str, IndexProblem], _Sent](list)
     searched = set[str]()
     for route, transfer in sent:
@@ -89,22 +93,21 @@ def find_recipients(
             name = route.name or route.destination
             gaps[route.asset, route.channel, name, finding.problem].append((route, transfer))
             continue
+        # Writing an export shows no recipient, unless its entry declares one. An upload is listed separately.
+        if route.channel == "export" and not route.name:
+            if finding.columns and transfer.record not in uploaded:
+                written[route.asset].append(transfer)
+            continue
         searched.add(transfer.record)
         if finding.columns:
             identity = (route.key, route.name, route.destination, route.purpose, route.basis)
-            matches[identity].append((route, transfer))
+            matches[*identity, finding.is_other_spelling].append((route, transfer))
 
-    recipients = [_summarize_recipient(group) for group in matches.values()]
+    recipients = [_summarize_recipient(group, findings) for group in matches.values()]
     not_searched = [_summarize_gap(key[-1], gaps[key]) for key in sorted(gaps)]
-
-    # A notice counts only if the recipient got no rows of the person afterward, even outside the period.
     notices = fetch_delivered_notices(client)
-    told = [find_told_times(home, notices, kind, person) for kind in kinds.values()]
     for recipient in recipients:
-        key = recipient["key"]
-        if times := [at for by_recipient in told for at in by_recipient.get(key, ())]:
-            last = max(each.at for route, each in sent if route.key == key and findings[each.record].columns)
-            recipient["told_at"] = min((at for at in times if at >= last), default=None)
+        _add_erasure_status(recipient, home, notices, kinds.values(), person, sent, findings)
 
     # The answer covers only the time for which the node has records.
     earliest = min((each.at for _, each in sent), default=transfers.records_since)
@@ -128,6 +131,7 @@ def find_recipients(
         "other_id_kinds": [name for name in known_kinds if name not in kinds],
         "versions_searched": len(searched),
         "recipients": sorted(recipients, key=lambda each: (each["first_at"], each["name"], each["basis"])),
+        "written_exports": [_summarize_written(asset, written[asset]) for asset in sorted(written)],
         "not_searched": not_searched,
         "unknown_periods": unknown,
         "unavailable_coalitions": transfers.unavailable_coalitions,
@@ -149,13 +153,46 @@ def _search_versions(
 def _rank_finding(finding: PersonFinding) -> int:
     """Order one version's findings for several kinds of ID, so that the one that decides is the lowest."""
     if finding.columns:
-        return 0
+        return 1 if finding.is_other_spelling else 0
     if finding.problem is None:
-        return 2
-    return 3 if finding.problem == "other_kind" else 1
+        return 3
+    return 4 if finding.problem == "other_kind" else 2
 
 
-def _summarize_recipient(group: _Sent) -> SubjectRecipient:
+def _add_erasure_status(
+    recipient: SubjectRecipient,
+    home: NodeDirectory,
+    notices: Sequence[DeliveredNotice],
+    kinds: Collection[str],
+    person: str,
+    sent: _Sent,
+    findings: Mapping[str, PersonFinding],
+) -> None:
+    """Set when a recipient was told. That counts only if it got no rows afterward, even outside the period."""
+    last = 0
+    is_mixed = False
+    for route, transfer in sent:
+        finding = findings[transfer.record]
+        if (
+            route.key == recipient["key"]
+            and finding.columns
+            and finding.is_other_spelling == recipient["is_other_spelling"]
+        ):
+            last = max(last, transfer.at)
+            is_mixed = is_mixed or finding.is_mixed
+
+    own = [notice for notice in notices if notice.recipient == recipient["key"] and notice.at >= last]
+    times = defaultdict[str, list[int]](list)
+    for kind in kinds:
+        for notice in find_notices_about(home, own, kind, person, is_exact=is_mixed):
+            times[notice.outcome].append(notice.at)
+    recipient["told_by_hand_at"] = min(times["told_by_hand"], default=None)
+    if not recipient["is_other_spelling"]:
+        recipient["told_at"] = min(times["told"], default=None)
+        recipient["is_still_sent"] = bool(times["still_sent"]) and not times["told"]
+
+
+def _summarize_recipient(group: _Sent, findings: Mapping[str, PersonFinding]) -> SubjectRecipient:
     first = group[0][0]
     times = [transfer.at for _, transfer in group]
     routes = dict.fromkeys(route for route, _ in sorted(group, key=lambda each: each[1].at))
@@ -179,7 +216,16 @@ def _summarize_recipient(group: _Sent) -> SubjectRecipient:
         "last_at": max(times),
         "deliveries": max(written, sum(map(len, by_channel.values()))),
         "told_at": None,
+        "told_by_hand_at": None,
+        "is_still_sent": False,
+        "is_other_spelling": findings[group[0][1].record].is_other_spelling,
     }
+
+
+def _summarize_written(asset: str, group: Sequence[Transfer]) -> WrittenExport:
+    times = [transfer.at for transfer in group]
+    count = len({transfer.delivery for transfer in group})
+    return {"asset": asset, "first_at": min(times), "last_at": max(times), "times": count}
 
 
 def _summarize_gap(problem: IndexProblem, group: _Sent) -> UnsearchedData:

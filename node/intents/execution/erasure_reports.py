@@ -8,13 +8,12 @@ Spec: docs/spec/execution.md section 12.4.
 from __future__ import annotations
 
 import secrets
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Final, Literal
 
 import msgspec
 
-from comity.libraries.data_subjects.person_hashes import PERSON_HASH_BYTES, decode_hashes, encode_hashes
+from comity.libraries.data_subjects.person_hashes import PERSON_HASH_BYTES, decode_hashes
 from comity.node.access_checks.recipient_checks import require_allowed_destination
 from comity.node.client.erasure_schemas import (
     ErasureListRequest,
@@ -38,7 +37,7 @@ from comity.node.derived_state.recipients import list_recipients
 from comity.node.derived_state.versions import Version
 from comity.node.intents.execution.attempt_observations import find_started_attempt, sign_observation
 from comity.node.intents.execution.delivery_observations import require_route
-from comity.node.intents.execution.erasure_searches import CLEAR, ErasureSearch
+from comity.node.intents.execution.erasure_searches import CLEAR, OTHER_SPELLING, ErasureSearch, ListedPeople
 from comity.node.store.state_rows import SignedDetailsRow
 from comity.protocol.limits import SALT_BYTES
 from comity.protocol.serialization.identifiers import sha256
@@ -56,6 +55,22 @@ class ListComparison:
     backlog: Backlog
     response: ErasureListResponse
     notice: Notice | None = None
+
+
+@dataclass(slots=True)
+class _SortedPeople:
+    """The positions of the people on a list, by what must happen. A person can be in several groups.
+
+    Attributes:
+        spellings: The spellings in which the next notice lists each of its people.
+        unreachable: Those of `by_hand` who would remain untold even if other spellings identify other people.
+    """
+
+    received: set[int]
+    spellings: dict[int, set[str]] = field(default_factory=dict[int, set[str]])
+    due: set[int] = field(default_factory=set[int])
+    by_hand: set[int] = field(default_factory=set[int])
+    unreachable: set[int] = field(default_factory=set[int])
 
 
 def require_recipient(core: CoalitionCore, key: str) -> PublishedRecipient:
@@ -81,83 +96,136 @@ def require_target(core: CoalitionCore, key: str, destination: str, version: Ver
 
 def compare_list(search: ErasureSearch, request: ErasureListRequest) -> ListComparison:
     """Sort the listed people by what must happen, and plan the notice. Call this outside the worker thread."""
-    hashes = _decode_list(search, request)
+    people = _collect_people(search, request)
     target = request.target or NoticeTarget([], "")
     version, column, form, feed_people = _choose_column(search)
-
-    spellings: dict[int, set[str]] = {}
-    due: list[int] = []
-    by_hand: list[int] = []
-    received = search.find_receipts(hashes)
-    for position, receipts in sorted(received.items()):
-        person = [each[position] for each in hashes.values()]
-        is_out_of_reach = False
-        for received_form, receipt in receipts.items():
-            covering = search.list_covering_notices(person, received_form, receipt)
-            # Only confirmed files have spellings. After any other, a notice could be the first to disclose the person.
-            usable = receipt.spellings if form and received_form == form else set[str]()
-            if form != CLEAR:
-                # A pseudonym depends on the exact spelling of its ID.
-                usable = usable - {"mixed"}
-            if not usable:
-                is_out_of_reach = is_out_of_reach or not covering
-            elif usable != receipt.spellings:
-                is_out_of_reach = is_out_of_reach or all(notice.status != "by_hand" for notice in covering)
-            if usable and not covering:
-                due.append(position)
-            # A file must repeat the people of the one that it replaces, which may not have been read yet.
-            if usable and all(notice.destination == target.destination for notice in covering):
-                spellings[position] = usable
-        if is_out_of_reach:
-            by_hand.append(position)
-
+    groups = _sort_people(search, people, request.people, form, target.destination)
+    still_sent = _find_still_sent(search, people, request)
+    misformatted = [
+        position
+        for position in range(request.people - request.other_formats, request.people)
+        if position not in groups.received and not search.is_told_by_hand(people, position)
+    ]
+    due = groups.due
     backlog = Backlog(
         request.people,
         search.history.attempt_numbers,
         len(due),
-        len(by_hand),
-        _encode_people(hashes, due),
-        _encode_people(hashes, by_hand),
+        len(groups.by_hand),
+        people.encode(due),
+        people.encode(groups.by_hand),
         is_waiting=len(due) * CONFIRMED_FRACTION > feed_people,
         is_unsearched=search.is_incomplete,
-        untold=len({*due, *by_hand}),
+        untold=len(due | groups.by_hand),
+        untold_hashes=people.encode_by_key(due | groups.by_hand),
+        keys=search.key_names,
+        still_sent=len(still_sent),
+        still_sent_people=people.encode(still_sent),
+        due_unsent=len(due - still_sent),
+        misformatted=len(misformatted),
+        misformatted_people=people.encode(misformatted),
     )
-    if not spellings or version.hex() not in target.versions:
-        is_unmatched = bool(target.versions and request.people and backlog.attempt_numbers) and not received
-        return ListComparison(backlog, ErasureListResponse(is_unmatched=is_unmatched))
+    response = ErasureListResponse(
+        by_hand=backlog.by_hand, still_sent=backlog.still_sent, misformatted=backlog.misformatted
+    )
+    if not groups.spellings or version.hex() not in target.versions:
+        is_compared = bool(target.versions and request.people and backlog.attempt_numbers)
+        return ListComparison(backlog, replace(response, is_unmatched=is_compared and not groups.received))
     if backlog.is_waiting and len(due) > target.confirmed_people:
-        return ListComparison(backlog, ErasureListResponse(waiting=len(due)))
+        return ListComparison(backlog, replace(response, waiting=len(due)))
+
     positions: dict[str, list[int]] = {}
-    for position, own in spellings.items():
-        for spelling in sorted(own - {"mixed"}) or ["mixed"]:
+    for position, own in groups.spellings.items():
+        for spelling in sorted(own):
             positions.setdefault(spelling, []).append(position)
     notice = Notice(
         number=0,
         at=0,
         status="planned",
-        people=_encode_people(hashes, spellings),
+        people=people.encode(groups.spellings),
         attempt_numbers=backlog.attempt_numbers,
         rows=sum(map(len, positions.values())),
         form=form,
         destination=target.destination,
         version=version.hex(),
         keys=search.key_names,
-        told_people=_encode_people(hashes, set(due).difference(by_hand)),
+        told_people=people.encode(due - groups.unreachable - still_sent),
+        still_sent_people=people.encode(still_sent),
     )
-    return ListComparison(
-        backlog, ErasureListResponse(0, version.hex(), column, form != CLEAR, positions), notice
+    response = replace(
+        response, version=version.hex(), column=column, is_pseudonymized=form != CLEAR, positions=positions
     )
+    return ListComparison(backlog, response, notice)
 
 
-def _decode_list(search: ErasureSearch, request: ErasureListRequest) -> dict[str, Sequence[int]]:
-    hashes: dict[str, Sequence[int]] = {}
-    for check in search.keys:
-        data = request.hashes.get(check, b"")
-        if len(data) != request.people * PERSON_HASH_BYTES:
-            message = "The list of erasures doesn't have one hash for each person and key."
-            raise RequestRefusedError("form_invalid", message, 422, "Run the export again.")
-        hashes[check] = decode_hashes(data)
-    return hashes
+def _collect_people(search: ErasureSearch, request: ErasureListRequest) -> ListedPeople:
+    """Return the people on the list, followed by those who have left it before the recipient was told."""
+    previous = search.history.backlog
+    listed = {check: request.hashes.get(check, b"") for check in search.keys}
+    size = 2 * request.people * PERSON_HASH_BYTES
+    if any(len(data) != size for data in listed.values()) or not 0 <= request.other_formats <= request.people:
+        message = "The list of erasures doesn't have two hashes for each person and key."
+        raise RequestRefusedError("form_invalid", message, 422, "Run the export again.")
+    hashes = {check: decode_hashes(data) for check, data in listed.items()}
+
+    untold_size = max(map(len, previous.untold_hashes.values()), default=0)
+    untold = ListedPeople(
+        untold_size // (2 * PERSON_HASH_BYTES),
+        {check: decode_hashes(previous.untold_hashes.get(check, bytes(untold_size))) for check in hashes},
+    )
+    spellings = {each for own in hashes.values() for each in own[1::2]}
+    departed = [
+        each for each in range(untold.count) if spellings.isdisjoint(untold.get_hashes(each, is_exact=True))
+    ]
+    for check, data in untold.encode_by_key(departed).items():
+        hashes[check] += decode_hashes(data)
+    return ListedPeople(request.people + len(departed), hashes)
+
+
+def _sort_people(
+    search: ErasureSearch, people: ListedPeople, listed: int, form: str, destination: str
+) -> _SortedPeople:
+    """Decide who goes into a notice of the given form. Only the first `listed` people can, whose IDs the job has."""
+    received = search.find_receipts(people)
+    groups = _SortedPeople(set(received))
+    due_hashes = set[int]()
+    for position, receipts in sorted(received.items()):
+        person = people.get_hashes(position, is_exact=False)
+        for received_form, receipt in receipts.items():
+            covering = search.list_covering_notices(people, position, received_form, receipt)
+            if received_form == OTHER_SPELLING:
+                is_corrected = position >= listed and not due_hashes.isdisjoint(person)
+                # If that is someone else, they stay in the feed, which mustn't repeat the warning every day.
+                is_in_feed = not receipt.latest.items().isdisjoint(search.history.attempt_numbers.items())
+                if not (
+                    covering or is_corrected or (is_in_feed and search.is_told_by_hand(people, position))
+                ):
+                    groups.by_hand.add(position)
+                continue
+            # Only confirmed files have spellings. After any other, a notice could be the first to disclose the person.
+            if form and received_form == form and receipt.spellings and position < listed:
+                if not covering:
+                    groups.due.add(position)
+                    due_hashes.update(person)
+                # A file must repeat the people of the one that it replaces, which may not have been read yet.
+                if all(notice.destination == destination for notice in covering):
+                    groups.spellings[position] = receipt.spellings
+            elif not covering:
+                groups.by_hand.add(position)
+                groups.unreachable.add(position)
+    return groups
+
+
+def _find_still_sent(search: ErasureSearch, people: ListedPeople, request: ErasureListRequest) -> set[int]:
+    """Return the listed people in the upcoming files or, between deliveries, in those that a job last prepared."""
+    if request.target is not None:
+        return {position for position in search.find_upcoming(people) if position < request.people}
+    known = set(decode_hashes(search.history.backlog.still_sent_people))
+    return {
+        each
+        for each in range(request.people)
+        if known and not known.isdisjoint(people.get_hashes(each, is_exact=True))
+    }
 
 
 def _choose_column(search: ErasureSearch) -> tuple[bytes, str, str, int]:
@@ -177,13 +245,6 @@ def _choose_column(search: ErasureSearch) -> tuple[bytes, str, str, int]:
                 people = max((each.people for each in search.columns[sent[-1].record]), default=column.people)
                 return file.record, column.name, file.forms[column.name], people
     return b"", "", "", 0
-
-
-def _encode_people(hashes: Mapping[str, Sequence[int]], positions: Iterable[int]) -> bytes:
-    people: list[int] = []
-    for position in positions:
-        people += (each[position] for each in hashes.values())
-    return encode_hashes(sorted(people))
 
 
 def save_comparison(core: CoalitionCore, key: str, comparison: ListComparison) -> ErasureListResponse:
@@ -273,14 +334,11 @@ def record_told_by_hand(core: CoalitionCore, key: str) -> None:
     """Save an operator's statement that someone has told a recipient about the people whom no notice can list."""
     is_stopped = require_recipient(core, key).state in ("ended", "removed")
     backlog = read_backlog(core, key)
-    people = backlog.by_hand_people
+    people = backlog.by_hand_people + backlog.misformatted_people
     if is_stopped:
         people += backlog.due_people
-        backlog = replace(backlog, due=0, due_people=b"")
+        backlog = replace(backlog, due=0, due_people=b"", due_unsent=0, untold=0, untold_hashes={})
     if people:
-        _append_notice(core, key, Notice(0, 0, "by_hand", people, backlog.attempt_numbers))
-    save_backlog(
-        core,
-        key,
-        replace(backlog, by_hand=0, by_hand_people=b"", untold=backlog.due, told_listed=backlog.listed),
-    )
+        _append_notice(core, key, Notice(0, 0, "by_hand", people, backlog.attempt_numbers, keys=backlog.keys))
+    cleared = replace(backlog, by_hand=0, by_hand_people=b"", misformatted=0, misformatted_people=b"")
+    save_backlog(core, key, replace(cleared, untold=backlog.due, told_listed=backlog.listed))

@@ -9,20 +9,20 @@ Spec: docs/spec/execution.md section 12.4.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import chain
 from typing import Final
 
 import msgspec
 
-from comity.libraries.data_subjects.person_hashes import decode_hashes
+from comity.libraries.data_subjects.person_hashes import decode_hashes, encode_hashes
 from comity.libraries.data_subjects.subject_index import hash_subject
 from comity.node.client.erasure_schemas import IndexKeyName
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.recipient_schemas import RECIPIENTS_FILE, Attempt, RecipientEntry
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.erasure_notices import Notice, list_notices
+from comity.node.derived_state.erasure_notices import Backlog, Notice, list_notices, read_backlog
 from comity.node.derived_state.recipients import find_feed
 from comity.node.intents.execution.masking_lineage import MaskingTracer
 from comity.node.node_dir import person_search
@@ -35,6 +35,38 @@ from comity.protocol.serialization.name_escaping import unescape_asset_names, un
 from comity.protocol.serialization.toml_values import quote_toml_string
 
 CLEAR: Final = "clear"
+OTHER_SPELLING: Final = "other spelling"
+"""Stands for the form if a `mixed` column had a listed ID only in another spelling, which may identify someone else."""
+
+
+@dataclass(frozen=True, slots=True)
+class ListedPeople:
+    """The people on a list, with two hashes for each under each key: that of the person, and that of the spelling."""
+
+    count: int
+    hashes: Mapping[str, Sequence[int]]
+    """The hashes by check value. Both are 0 if a person left the list before that key was in use."""
+
+    def get_hashes(self, position: int, *, is_exact: bool) -> list[int]:
+        """Return a person's hash under each key or, if `is_exact`, that of the listed spelling."""
+        return list(filter(None, (each[2 * position + is_exact] for each in self.hashes.values())))
+
+    def map_positions(self, *, is_exact: bool) -> dict[str, dict[int, list[int]]]:
+        """Return the positions that have each hash, by check value."""
+        positions: dict[str, dict[int, list[int]]] = {}
+        for check, hashes in self.hashes.items():
+            positions[check] = {}
+            for position, each in enumerate(hashes[is_exact::2]):
+                positions[check].setdefault(each, []).append(position)
+        return positions
+
+    def encode_by_key(self, positions: Iterable[int]) -> dict[str, bytes]:
+        """Return the hashes of some of the people, in the format of `ErasureListRequest`."""
+        offsets = [2 * position + half for position in sorted(positions) for half in (0, 1)]
+        return {check: encode_hashes(own[each] for each in offsets) for check, own in self.hashes.items()}
+
+    def encode(self, positions: Iterable[int]) -> bytes:
+        return b"".join(self.encode_by_key(positions).values())
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,12 +91,13 @@ class SentFile:
 
 @dataclass(frozen=True, slots=True)
 class RecipientHistory:
-    """A recipient's files, oldest first, and the notices that it is known to have."""
+    """A recipient's files, oldest first, the notices that it is known to have, and the last saved backlog."""
 
     entry: RecipientEntry
     files: list[SentFile]
     notices: list[Notice]
     attempt_numbers: dict[str, int]
+    backlog: Backlog
 
 
 @dataclass(slots=True)
@@ -72,12 +105,14 @@ class Receipt:
     """How a recipient got one person in one form.
 
     Attributes:
-        spellings: The spellings of the ID in confirmed files, as in `IndexedColumn`.
+        spellings: The spellings of the ID in confirmed files, as in `IndexedColumn`. `mixed` is the listed spelling.
         latest: The last attempt of each export that contained the person.
+        is_mixed: Whether a `mixed` column had the person, so that a notice of another spelling doesn't count.
     """
 
     spellings: set[str] = field(default_factory=set[str])
     latest: dict[str, int] = field(default_factory=dict[str, int])
+    is_mixed: bool = False
 
 
 def load_history(
@@ -99,7 +134,7 @@ def load_history(
         asset, forms = _describe_version(core, tracer, record)
         files.append(SentFile(record, asset, 0, is_confirmed=False, forms=forms))
     notices = [each for each in list_notices(core, entry.key) if each.status in ("delivered", "by_hand")]
-    return RecipientHistory(entry, files, notices, numbers)
+    return RecipientHistory(entry, files, notices, numbers, read_backlog(core, entry.key))
 
 
 def _is_for_recipient(core: CoalitionCore, attempt: Attempt, entry: RecipientEntry) -> bool:
@@ -174,43 +209,79 @@ class ErasureSearch:
                 return True
         return False
 
-    def find_receipts(self, hashes: Mapping[str, Sequence[int]]) -> dict[int, dict[str, Receipt]]:
-        """Return the receipts by form of each person whom the recipient may have, by the position in `hashes`.
+    @property
+    def formats(self) -> list[str]:
+        """The formats of the IDs in the files."""
+        distinct = {column.formats for column in chain(*self.columns.values()) if column.formats}
+        return sorted({each for lines in distinct for each in lines.split("\n")})
+
+    def find_receipts(self, people: ListedPeople) -> dict[int, dict[str, Receipt]]:
+        """Return the receipts by form of each person whom the recipient may have, by the position in the list.
 
         The form is an empty string if the recipient got only rows without an ID.
         """
-        positions = {check: {each: index for index, each in enumerate(own)} for check, own in hashes.items()}
-        files = {file.record: file for file in self.history.files if file.number}
-        versions = {record: self.columns[record] for record in files}
-
-        def get_wanted(key: bytes) -> set[int]:
-            return set(positions.get(hash_subject(key, "").hex(), ()))
-
-        kinds: set[str] = set()
-        for columns in versions.values():
-            kinds.update(column.kind for column in columns)
         receipts = defaultdict[int, dict[str, Receipt]](lambda: defaultdict(Receipt))
-        for kind in sorted(kinds):
-            for record, column, found in person_search.iter_contained_hashes(
-                self._home, versions, kind, get_wanted
-            ):
-                file = files[record]
-                form = file.forms.get(column.name, "")
-                for person in found:
-                    receipt = receipts[positions[column.check][person]][form]
-                    receipt.latest[file.asset] = max(file.number, receipt.latest.get(file.asset, 0))
-                    if file.is_confirmed:
-                        receipt.spellings.add(column.spelling)
+        sent = [file for file in self.history.files if file.number]
+        for file, column, position, is_exact in self._iter_matches(sent, people):
+            form = file.forms.get(column.name, "")
+            receipt = receipts[position][OTHER_SPELLING if form and not is_exact else form]
+            receipt.latest[file.asset] = max(file.number, receipt.latest.get(file.asset, 0))
+            receipt.is_mixed = receipt.is_mixed or column.spelling == "mixed"
+            if file.is_confirmed:
+                receipt.spellings.add(column.spelling)
         for forms in receipts.values():
             if len(forms) > 1:
                 forms.pop("", None)
         return receipts
 
-    def list_covering_notices(self, person: Collection[int], form: str, receipt: Receipt) -> list[Notice]:
+    def find_upcoming(self, people: ListedPeople) -> set[int]:
+        """Return the positions of the people in the files that are about to be sent."""
+        upcoming = [file for file in self.history.files if not file.number]
+        return {position for _, _, position, is_exact in self._iter_matches(upcoming, people) if is_exact}
+
+    def _iter_matches(
+        self, files: Sequence[SentFile], people: ListedPeople
+    ) -> Iterator[tuple[SentFile, IndexedColumn, int, bool]]:
+        """Yield each file and column that has a person, the person's position, and whether the spelling is known."""
+        by_record = {file.record: file for file in files}
+        versions = {record: self.columns[record] for record in by_record}
+        spelling_sets = person_search.select_spelling_sets(versions)
+        positions = people.map_positions(is_exact=False)
+        exact_positions = people.map_positions(is_exact=True)
+
+        def select_wanted(by_check: Mapping[str, Iterable[int]]) -> Callable[[bytes], set[int]]:
+            return lambda key: set(by_check.get(hash_subject(key, "").hex(), ()))
+
+        for kind in sorted({column.kind for column in chain(*versions.values())}):
+            exact: dict[tuple[bytes, str], set[int]] = {}
+            for record, column, found in person_search.iter_contained_hashes(
+                self._home, spelling_sets, kind, select_wanted(exact_positions)
+            ):
+                exact[record, column.name] = set(
+                    chain(*(exact_positions[column.check][each] for each in found))
+                )
+            for record, column, found in person_search.iter_contained_hashes(
+                self._home, versions, kind, select_wanted(positions)
+            ):
+                for position in chain(*(positions[column.check][each] for each in found)):
+                    is_exact = column.spelling != "mixed" or position in exact.get((record, column.name), ())
+                    yield by_record[record], column, position, is_exact
+
+    def is_told_by_hand(self, people: ListedPeople, position: int) -> bool:
+        """Check whether an operator has ever dealt with an entry of the list, as it is spelled there."""
+        spelling = people.get_hashes(position, is_exact=True)
+        return any(
+            notice.status == "by_hand" and not told.isdisjoint(spelling) for notice, told in self._told
+        )
+
+    def list_covering_notices(
+        self, people: ListedPeople, position: int, form: str, receipt: Receipt
+    ) -> list[Notice]:
         """Return the notices that listed a person in a form, after the last file that had the person in that form."""
+        person = people.get_hashes(position, is_exact=receipt.is_mixed)
         covering: list[Notice] = []
-        for notice, people in self._told:
-            if people.isdisjoint(person) or not (notice.form == form or notice.status == "by_hand"):
+        for notice, told in self._told:
+            if told.isdisjoint(person) or not (notice.form == form or notice.status == "by_hand"):
                 continue
             if all(
                 number <= notice.attempt_numbers.get(asset, 0) for asset, number in receipt.latest.items()

@@ -12,7 +12,7 @@ from typing import Final
 
 from comity.libraries.data_subjects.person_hashes import PERSON_HASH_BYTES, Hashes, decode_hashes
 from comity.libraries.data_subjects.subject_index import SUBJECTS_MAX
-from comity.node.client.person_index_schemas import PersonIndexRequest, PersonTerms
+from comity.node.client.person_index_schemas import COLUMN_FORMATS_MAX, PersonIndexRequest, PersonTerms
 from comity.node.client.problems import RequestRefusedError, parse_hex_id
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.exports import is_export
@@ -29,7 +29,7 @@ from comity.protocol.decision_inputs.masked_columns import OLDER_ROWS_SUFFIX
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import PRODUCTION
 
-HASHES_MAX: Final = 4 * SUBJECTS_MAX
+HASHES_MAX: Final = 8 * SUBJECTS_MAX
 """The maximum number of hashes in all columns of a version, which the node has in memory while it saves them."""
 
 
@@ -108,9 +108,18 @@ def plan_index(core: CoalitionCore, home: NodeDirectory, request: PersonIndexReq
             raise _build_upload_error("the IDs were hashed with another key")
         if (name, kind) in columns or not 0 <= uploaded.people <= SUBJECTS_MAX:
             raise _build_upload_error("a column is repeated, or has an invalid number of people")
+        if uploaded.spellings < 0 or len(uploaded.formats) > COLUMN_FORMATS_MAX:
+            raise _build_upload_error("a column has an invalid number of spellings or formats")
         problem = uploaded.problem or ("other_rows" if has_other_rows else None)
         columns[name, kind] = IndexedColumn(
-            name, kind, salt, uploaded.check, uploaded.people, problem, spelling=uploaded.spelling
+            name,
+            kind,
+            salt,
+            uploaded.check,
+            uploaded.people,
+            problem,
+            spelling=uploaded.spelling,
+            formats="\n".join(uploaded.formats),
         )
     records = [record.id for _, record in list_records_across_coalitions(core, version)]
     indexed = VersionToIndex(records, version.body.asset, version.body.partition, version.header.at)
@@ -126,7 +135,7 @@ def save_index_part(home: NodeDirectory, plan: PlannedIndex, request: PersonInde
         `RequestRefusedError`: `form_invalid` if a part is missing, or the hashes aren't sorted.
         `StoreError`: if the index can't be written.
     """
-    size = sum(column.people for column in plan.columns) * PERSON_HASH_BYTES
+    size = sum(column.people + column.spellings for column in request.columns) * PERSON_HASH_BYTES
     end = request.offset + len(request.data)
     if not 0 <= request.offset <= end <= size <= HASHES_MAX * PERSON_HASH_BYTES:
         raise _build_upload_error(f"a part must lie within the hashes, of which there can be {HASHES_MAX:,}")
@@ -140,14 +149,20 @@ def save_index_part(home: NodeDirectory, plan: PlannedIndex, request: PersonInde
 
     remaining = decode_hashes(earlier + request.data)
     columns: list[tuple[IndexedColumn, Hashes]] = []
-    for column in plan.columns:
-        hashes = remaining[: column.people]
-        del remaining[: column.people]
-        if not all(map(lt, hashes, hashes[1:])):
-            raise _build_upload_error("the hashes must be distinct, and in ascending order")
-        columns.append((column, hashes))
-    person_index.save_version(home, plan.version, columns)
+    spellings: dict[IndexedColumn, Hashes] = {}
+    for column, uploaded in zip(plan.columns, request.columns, strict=True):
+        columns.append((column, _pop_sorted_hashes(remaining, uploaded.people)))
+        spellings[column] = _pop_sorted_hashes(remaining, uploaded.spellings)
+    person_index.save_version(home, plan.version, columns, spellings)
     return True
+
+
+def _pop_sorted_hashes(remaining: Hashes, count: int) -> Hashes:
+    hashes = remaining[:count]
+    del remaining[:count]
+    if not all(map(lt, hashes, hashes[1:])):
+        raise _build_upload_error("the hashes must be distinct, and in ascending order")
+    return hashes
 
 
 def _build_upload_error(reason: str) -> RequestRefusedError:

@@ -52,7 +52,7 @@ def apply_advice(shop, problem, *options):
 @pytest.mark.parametrize("settings", [CLEAR, HASHED], ids=["clear", "pseudonymized"])
 def test_notice_lists_received_people_once_as_the_recipient_knows_them(shop, settings):
     known = start(shop, settings)
-    write_ids(PEOPLE[3:], ["m002", "STRANGER", " M000"])
+    write_ids(PEOPLE[3:], ["m002", "M999", " M000"])
     assert send(shop, 2) == {"exports/members": "delivered", "erasures": "delivered"}
     assert read_notice(2) == {"id": sorted([known["M000"], known["M002"]])}
     assert list_problems(shop) == {}
@@ -110,7 +110,7 @@ def test_someone_has_to_tell_a_recipient_that_no_notice_can_reach(shop, change):
     }
     people = ["Mx00", *PEOPLE[1:]] if change == "mixed case" else PEOPLE
     start(shop, settings.get(change, HASHED), people=people)
-    write_ids(people[1:], people[:1])
+    write_ids(people[1:], [people[0].upper()])
     entry = build_erasure_entry("rxco", "members")
     if change == "new key":
         entry = entry.replace("pharmacy", "coaching")
@@ -132,11 +132,127 @@ def test_someone_has_to_tell_a_recipient_that_no_notice_can_reach(shop, change):
     assert list_problems(shop) == {}
 
 
+def look_up(shop, person):
+    report = shop.node.comity("why", "--subject", person, "--letter")
+    (recipient,) = report["recipients"]
+    return recipient, report["letter"]
+
+
+def test_notice_never_lists_an_id_that_was_only_sent_in_another_case(shop):
+    start(shop, people=[*PEOPLE, "003AbZaB", "003AbYaB", "003AbYab"])
+    write_ids([*PEOPLE, "003AbZaB", "003AbYaB"], ["003AbZab", "003AbYab"])
+    send(shop, 2)
+    assert read_notice(2) == {"id": ["003AbYab"]}
+    never_sent, letter = look_up(shop, "003AbZab")
+    assert (never_sent["is_other_spelling"], never_sent["told_at"]) == (True, None)
+    assert "We sent" not in letter
+    for twin in ("003AbZaB", "003AbYaB"):
+        recipient, _ = look_up(shop, twin)
+        assert (recipient["is_other_spelling"], recipient["told_at"]) == (False, None)
+
+    # The twins stay in the feed, which doesn't bring the warning back. One of them can still be erased.
+    apply_advice(shop, list_problems(shop)["rxco (by hand)"])
+    assert look_up(shop, "003AbZab")[0]["told_by_hand_at"]
+    send(shop, 3)
+    assert (list_problems(shop), read_notice(3)) == ({}, None)
+    write_ids([*PEOPLE, "003AbZaB"], ["003AbYaB"])
+    send(shop, 4)
+    assert read_notice(4) == {"id": ["003AbYaB"]}
+
+
+def test_notice_has_only_strings_that_the_recipient_received(shop):
+    exact = ["Bob@Example.org", "straße@example.org", "{0A1B2C3D-0000-4000-8000-00000000ABCD}"]
+    people = [*exact, "Ann@Example.org", "N17 (old)", "4711.0", *PEOPLE]
+    start(shop, f'keep = ["region"]\nkeep_personal = ["id"]\n{SUBJECT}', people=people)
+    write_ids(PEOPLE, [*exact, "ann@example.org", "N17", "4711"])
+    send(shop, 2)
+    assert read_notice(2) == {"id": exact}
+    assert list(list_problems(shop)) == ["rxco (by hand)"]
+    assert look_up(shop, "straße@example.org")[0]["told_at"]
+    assert not any(look_up(shop, person)[0]["told_at"] for person in ("ann@example.org", "N17", "4711"))
+
+
+def test_pseudonym_of_a_mixed_case_id_is_reproduced_from_its_exact_spelling(shop):
+    known = start(shop, HASHED, people=["Mx00", *PEOPLE])
+    write_ids(PEOPLE, ["Mx00"])
+    send(shop, 2)
+    assert read_notice(2) == {"id": [known["Mx00"]]}
+
+
+@pytest.mark.parametrize(("kind", "cell"), [("int64", "4700"), ("float64", "4700.00")])
+def test_numeric_id_is_formatted_as_in_the_feed(shop, kind, cell):
+    entry = build_erasure_entry("rxco", "members").replace("customers.csv", "customers.parquet")
+    table = pd.DataFrame({"id": range(4700, 4720), "region": "north"}).astype({"id": kind})
+    table.to_parquet("customers.parquet")
+    write_ids([], [])
+    start_project(shop, {"members": CLEAR}, entry + "layout = { decimal_places = 2 }")
+    send(shop, 1)
+    table[1:].to_parquet("customers.parquet", index=False)
+    write_ids([], ["4700"])
+    send(shop, 2)
+    for name in ("members_2030-01-01.csv", "erase_2030-01-02.csv"):
+        assert (OUT / name).read_text().splitlines()[1].split(",")[0] == cell
+
+
+@pytest.mark.parametrize("failure", ["waiting", "no source"])
+def test_person_who_leaves_the_list_before_a_notice_is_still_owed(shop, failure):
+    start(shop)
+    write_ids(PEOPLE[5:], PEOPLE[:5])
+    if failure == "no source":
+        Path("customers.csv").unlink()
+    send(shop, 2, status=75 if failure == "waiting" else 1)
+    write_ids(PEOPLE[6:], PEOPLE[5:6])
+    send(shop, 3)
+    assert read_notice(3) == {"id": PEOPLE[5:6]}
+    write_ids(PEOPLE[6:], [])
+    send(shop, 4)
+    apply_advice(shop, list_problems(shop)["rxco (by hand)"])
+    send(shop, 5)
+    assert list_problems(shop) == {}
+    told = [look_up(shop, person)[0] for person in PEOPLE[4:6]]
+    assert [(bool(each["told_at"]), bool(each["told_by_hand_at"])) for each in told] == [
+        (False, True),
+        (True, False),
+    ]
+
+
+def test_entries_in_another_format_are_reported_while_the_delivery_continues(shop):
+    start(shop)
+    for day, entry in enumerate(["M-001", "M001 (deceased)", "1", ""], 2):
+        write_ids(PEOPLE[2:], ["M000", "M999", entry])
+        assert send(shop, day)["exports/members"] == "delivered"
+        assert list(list_problems(shop)) == ["rxco (format)"]
+    problem = list_problems(shop)["rxco (format)"]
+    write_ids(PEOPLE[2:], ["M000", "M999", "M001"])
+    apply_advice(shop, problem, "--yes", "--date", "2030-01-06")
+    assert (read_notice(6), list_problems(shop)) == ({"id": ["M001"]}, {})
+
+    write_ids(PEOPLE[2:], ["GUEST-1"])
+    send(shop, 7)
+    apply_advice(shop, list_problems(shop)["rxco (format)"], "--told-by-hand")
+    send(shop, 8)
+    assert list_problems(shop) == {}
+
+
+def test_erased_person_who_is_still_sent_does_not_count_as_told(shop):
+    start(shop)
+    write_ids(PEOPLE, ["M000"])
+    send(shop, 2)
+    ((about, problem),) = list_problems(shop).items()
+    recipient, _ = look_up(shop, "M000")
+    assert (about, recipient["is_still_sent"], recipient["told_at"]) == ("rxco (still sent)", True, None)
+
+    write_ids(PEOPLE[1:], ["M000"])
+    apply_advice(shop, problem, "--yes", "--date", "2030-01-03")
+    recipient, _ = look_up(shop, "M000")
+    assert (list_problems(shop), recipient["is_still_sent"], bool(recipient["told_at"])) == ({}, False, True)
+
+
 def test_notice_with_a_fixed_name_repeats_the_people_of_the_file_that_it_replaces(shop):
     entry = build_erasure_entry("rxco", "members").replace("erase_{date}.csv", "erase.parquet")
     people = ["Ann@example.org", "bob@example.org", *(f"{number}@example.org" for number in range(30))]
     start(shop, f'keep = ["region"]\nkeep_personal = ["id"]\n{SUBJECT}', entry, people)
-    for day, erased in ((2, ["Ann@example.org"]), (3, ["Ann@example.org", "Bob Smith <bob@example.org>"])):
+    for day, erased in ((2, ["Ann@example.org"]), (3, ["Ann@example.org", "bob@example.org"])):
         write_ids(people[2:], erased)
         send(shop, day)
     assert pd.read_parquet(OUT / "erase.parquet").to_dict("list") == {"id": people[:2]}

@@ -10,6 +10,7 @@ import pyarrow.parquet as pq
 import pytest
 
 import comity
+from comity.libraries.data_subjects.person_hashes import hash_spelling
 from comity.node.client import NodeClient, NodeError, subject_client
 from comity.node.client.connections import read_worker_access
 from comity.node.node_dir.config import read_config, write_config
@@ -21,6 +22,8 @@ from comity.node.node_dir.person_search import (
     list_indexed_columns,
     search_person,
 )
+from comity.steps.enforcement.masking import hash_id_column
+from comity.steps.enforcement.person_ids import _IdColumn
 from comity.steps.tables import batches
 from command_line import run_comity
 from export_shop import VENDOR, read_sent_rows
@@ -34,6 +37,7 @@ FILTER = 'without_listed = { id = "lists/opt_outs" }'
 LIST = ("--list", "lists/opt_outs=opt_outs.csv", "--id-column", "person")
 WITHHELD_SUBJECT = 'outgoing\nkeep = ["region"]\nwithhold = ["id"]\nsubject = "ID"'
 FOUND = PersonFinding(("id",))
+OTHER_SPELLING = PersonFinding(("id",), is_other_spelling=True)
 ABSENT = PersonFinding()
 
 
@@ -70,7 +74,12 @@ def test_export_is_indexed_after_its_filter_and_before_its_pseudonyms(shop):
     first = send(shop, ["Zq2001", "Zq2002", "Zq2003; Zq2004"], *LIST)
     (kind,) = list_id_kinds(home)
     assert kind == f"{NORTH}/lists/opt_outs"
-    assert search(shop, first, " ZQ2001", "Zq2002", "zq2004", kind=kind) == [FOUND, ABSENT, FOUND]
+    assert search(shop, first, " ZQ2001", "Zq2002", "zq2004", kind=kind) == [
+        OTHER_SPELLING,
+        ABSENT,
+        OTHER_SPELLING,
+    ]
+    assert search(shop, first, "Zq2001", kind=kind) == [FOUND]
     assert search(shop, first, "Zq2001") == [PersonFinding(problem="other_kind")]
 
     write_list("Zq2002", "ZQ2001")
@@ -120,6 +129,17 @@ def test_withheld_subject_is_indexed_across_batches_and_parts(shop, monkeypatch,
     shop.export(*(("--table", "people") if source.endswith("duckdb") else ()), source=source)
     assert list(read_sent_rows()) == ["region"]
     assert search(shop, get_record(shop), "0", "149999", "150000") == [FOUND, FOUND, ABSENT]
+
+
+def test_spellings_of_earlier_batches_are_indexed_once_a_column_turns_out_to_be_mixed():
+    key = bytes(32)
+    sent = [["7", "8"], ["M1", "9"], ["m2", "Mx3", "ß4"]]
+    column = _IdColumn("id", "", key)
+    for batch, spellings in zip(sent, [["normalized", "upper"], ["upper"], []], strict=True):
+        column.add_batch(pa.chunked_array([hash_id_column(pa.chunked_array([batch]), "id", key)]), None)
+        assert column.spellings == spellings
+    indexed = {int(each) for part in column.spelling_parts for each in part}
+    assert indexed == {hash_spelling(key, text) for batch in sent for text in batch}
 
 
 def test_export_that_cannot_be_indexed_is_sent_and_not_searched(shop):
