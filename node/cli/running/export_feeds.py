@@ -95,7 +95,7 @@ class FeedJob:
         if entry.erasures is None or self._selection.is_dry_run or not feeds.describe_stop(recipient):
             return
         try:
-            ErasureList(self._client, entry, entry.erasures).report()
+            ErasureList(self._client, entry, entry.erasures).update_backlog()
         except ComityError as exc:
             print_to_stderr(f"The warnings about the erasures of {entry.key} may be outdated. {exc}")
 

@@ -251,6 +251,8 @@ def save_comparison(core: CoalitionCore, key: str, comparison: ListComparison) -
     """Save a recipient's backlog and any planned notice, and return the job's instructions."""
     save_backlog(core, key, replace(comparison.backlog, told_listed=read_backlog(core, key).told_listed))
     if comparison.notice is None:
+        if require_recipient(core, key).state in ("ended", "removed"):
+            return replace(comparison.response, by_hand=comparison.backlog.untold, still_sent=0)
         return comparison.response
     return replace(comparison.response, number=_append_notice(core, key, comparison.notice))
 

@@ -18,6 +18,7 @@ from comity.steps.export import delivery
 from comity.steps.export.erasure_notice import ErasureList
 from comity.steps.lifecycle.errors import StepRefused
 from comity.steps.storage.interfaces import FileError
+from command_line import run_comity
 from erasure_shop import build_erasure_entry, list_problems, send, write_ids
 from export_shop import read_sent_rows
 from openpgp_keys import open_keyring
@@ -102,7 +103,7 @@ def test_large_notice_waits_for_a_confirmation_while_the_feed_continues(shop):
 @pytest.mark.parametrize(
     "change", ["no ID", "masked", "mixed case", "new key", "now clear", "ended", "no index"]
 )
-def test_someone_has_to_tell_a_recipient_that_no_notice_can_reach(shop, change):
+def test_someone_has_to_tell_a_recipient_that_no_notice_can_reach(shop, change, caplog):
     settings = {
         "no ID": f'keep = ["region"]\nwithhold = ["id"]\n{SUBJECT}',
         "masked": f'{CLEAR}\nmask = ["id"]',
@@ -123,7 +124,8 @@ def test_someone_has_to_tell_a_recipient_that_no_notice_can_reach(shop, change):
     elif change == "ended":
         publish(shop, build_erasure_entry("rxco", "members", more="until = 2020-01-01"))
 
-    send(shop, 2)
+    result = run_comity("export", "--all", "--yes", "--date", "2030-01-02", "--home", shop.node.home)
+    assert ("--told-by-hand" in result.errors + caplog.text) == (change != "no index")
     assert not list(OUT.glob("erase_*"))
     ((about, problem),) = list_problems(shop).items()
     assert about == ("rxco (unsearched)" if change == "no index" else "rxco (by hand)")
