@@ -213,7 +213,7 @@ def hash_id_column(column: Any, name: str, key: bytes) -> Any:
         hashes = _compute_hmacs(plain, key, LIST_HASH_BYTES)
         return _build_id_structs(_to_strings(texts), _to_strings(plain), hashes, _flag_pseudonyms(texts))
 
-    return _map_distinct_values(column, obligation, hash_distinct)
+    return _map_distinct_values(column, obligation, partial(_map_slices, hash_distinct))
 
 
 def _build_id_structs(written: Any, spelled: Any, hashes: bytes, is_pseudonym: Any) -> Any:
@@ -260,6 +260,12 @@ def _map_distinct_values(column: Any, obligation: ColumnObligation, function: Ca
     except pa.ArrowException:
         raise build_invalid_column_error(obligation, f"its type is {column.type}") from None
     return function(replace_infinite_dates(encoded.dictionary)).take(encoded.indices)
+
+
+def _map_slices(function: Callable[[Any], Any], values: Any) -> Any:
+    """Call `function` on small slices of an array, so that only a few values are Python objects at a time."""
+    starts = range(0, len(values) or 1, _HASH_BATCH)
+    return pa.concat_arrays([function(values.slice(start, _HASH_BATCH)) for start in starts])
 
 
 def _retype_empty_column(column: Any, obligation: ColumnObligation) -> Any:
@@ -345,9 +351,8 @@ def replace_values(distinct: Any, obligation: ColumnObligation, values: PermitVa
     kind = distinct.type
     require_compatible_type(kind, obligation)
     if obligation.code == PSEUDONYM:
-        parts = (distinct.slice(first, _HASH_BATCH) for first in range(0, len(distinct) or 1, _HASH_BATCH))
-        return pa.concat_arrays(
-            [_pseudonymize(_canonicalize_values(part, obligation), obligation, values) for part in parts]
+        return _map_slices(
+            lambda part: _pseudonymize(_canonicalize_values(part, obligation), obligation, values), distinct
         )
     if obligation.option == "first":
         return pc.utf8_slice_codeunits(distinct.cast(pa.string()), 0, obligation.value)
