@@ -32,86 +32,61 @@ nav:
       - Install: install.md
       - Quickstart: quickstart.md
       - Concepts: concepts.md
-      - Supported tools: support.md
+  - Send data to vendors:
+      - Export a table: exporter.md
+      - Send a nightly feed: recipients.md
+      - Apply opt-outs: withdrawals.md
+      - Answer a person's request: subject-requests.md
+      - Enforce outside the pipeline: release-gate.md
   - Govern a pipeline:
+      - dbt: dbt.md
       - Dagster: dagster.md
       - Dagster launch gate: launch.md
-      - Stores and IO managers: stores.md
-      - Warehouses: warehouses.md
-      - Spark: spark.md
-      - Delta and Iceberg: lakes.md
-      - dbt: dbt-command.md
-      - How dbt models are restricted: dbt.md
-      - Custom materializations and partial builds: dbt-builds.md
-      - Overlapping dbt jobs: dbt-jobs.md
-      - dbt on warehouses: dbt-warehouses.md
-      - dbt targets and versions: dbt-relations.md
-      - Python, Airflow, Prefect: python.md
-      - Any command: exec.md
-      - Export a table: exporter.md
-      - Recipients and feeds: recipients.md
-      - Erasure notices: erasure-notices.md
-      - The person index: person-index.md
-      - File layouts: file-layouts.md
-      - Encrypt files with OpenPGP: encryption.md
-  - Write rules:
-      - Exports and allowlists: exports.md
-      - Masking and row filters: masking.md
-      - Consent withdrawals: withdrawals.md
-      - Policies: policies.md
+      - Scripts and commands: python.md
+      - Databases, Spark, and lakes: warehouses.md
+  - Write and roll out rules:
+      - Allow and mask columns: exports.md
+      - Write a policy: policies.md
       - Rule cookbook: rules.md
-  - Develop and roll out:
-      - Local development: dev.md
-      - Pull request previews: previews.md
-      - Audit mode: audit-mode.md
-      - Inspect stored data: inspect.md
+      - Roll out on existing data: audit-mode.md
+      - Test a change: dev.md
   - Work with partners:
-      - Invite a partner: invite.md
-      - Create a coalition with files: coalitions.md
-      - Join with files: join.md
+      - Create or join a coalition: invite.md
       - Change a coalition: change-coalition.md
-      - Share data: share-data.md
-      - Check exports outside the pipeline: release-gate.md
+      - Share a table: share-data.md
+      - Control and encrypt copies: sealing.md
       - Pooled queries: pool.md
-      - Offer a table: offer.md
-      - Encrypt data (sealing): sealing.md
-      - Combine coalitions: recognition.md
   - People and agents:
-      - Keys and credentials: access.md
-      - Approvals: approvals.md
-      - Code reviews: code-review.md
-      - Certified operators: certified-operators.md
+      - People and approvals: access.md
       - AI agents: agents.md
   - Audit:
-      - Verify a report: verify.md
-      - Privacy questions: privacy-officer.md
-      - Answer a person's request: subject-requests.md
-      - Audit log and lineage: audit.md
-      - Log witnesses: witnesses.md
-      - Export formats: formats.md
+      - Verify what you received: verify.md
+      - Answer an audit: audit.md
   - Operate:
       - Run a node: operate.md
       - Kubernetes: kubernetes.md
-      - Workload identity: workloads.md
-      - Remote access: remote-access.md
-      - Troubleshooting: troubleshooting.md
-      - Backup and recovery: recovery.md
+      - Back up and recover: recovery.md
       - Upgrade: upgrade.md
-  - Security:
+      - Troubleshooting: troubleshooting.md
       - Infrastructure review: infrastructure.md
-      - Guarantees and limits: threats.md
-      - Trust tiers and attestation: attestation.md
   - Reference:
+      - Guarantees and limits: threats.md
+      - Supported tools: support.md
       - Glossary: glossary.md
       - Performance: performance.md
-      - Advanced topics:
+      - By topic:
+          - exports-reference.md
+          - recipients-reference.md
+          - policy-reference.md
+          - dbt-reference.md
           - dagster-reference.md
           - stores-reference.md
           - sql-reference.md
-          - dbt-reference.md
-          - exports-reference.md
-          - policy-reference.md
+          - coalition-reference.md
           - sharing-reference.md
+          - pool-reference.md
+          - people-reference.md
+          - audit-reference.md
           - node-reference.md
       - Commands, settings, and APIs:
           - reference/commands.md

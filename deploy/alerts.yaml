@@ -152,7 +152,7 @@ groups:
           severity: page
         annotations:
           summary: "The node at {{ $labels.instance }} has stopped signing, because its disk was reverted to an earlier state."
-          runbook: docs/troubleshooting.md#disk-was-set-back
+          runbook: docs/troubleshooting.md#disk-was-reverted-to-an-earlier-state
 
       # A node stores these proofs permanently, so the alert fires only on an increase and resolves after one day.
       - alert: ComityMemberAccused

@@ -57,7 +57,7 @@ def _build_copy_sensor(key: str, manager: Any, gate: Gate) -> dg.SensorDefinitio
             # Waiting won't fix this, and a skipped tick would hide that out-of-date copies aren't being deleted.
             raise dg.Failure(
                 "This code server may not copy or delete partners' copies. Trust it as a separate workload"
-                " instead of as a launcher (see docs/workloads.md#trust-the-dagster-daemon-as-a-launcher)."
+                " instead of as a launcher (see docs/node-reference.md#trust-the-dagster-daemon-as-a-launcher)."
             ) from exc
         except (NodeError, ConfigError) as exc:
             return dg.SkipReason(f"Nothing was copied: {exc}")

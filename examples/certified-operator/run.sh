@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# A bank lets a lab read a sealed table only under four conditions. docs/certified-operators.md explains each step.
+# A bank lets a lab read a sealed table only under four conditions. docs/people-reference.md#require-a-certified-operator explains each step.
 source "$(dirname "$0")/../common.sh"
 
 # stops REASON ORGANIZATION COMMAND...: run a command that must fail, and print the line of its error that has REASON.

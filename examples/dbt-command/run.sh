@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Mask an export in a dbt project that has no orchestrator. docs/dbt-command.md explains each step.
+# Mask an export in a dbt project that has no orchestrator. docs/dbt.md explains each step.
 source "$(dirname "$0")/../common.sh"
 
 run comity init shop.example --address none

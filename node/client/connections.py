@@ -124,7 +124,7 @@ class UnixAddress:
 WORKER_ENVIRONMENT_HINT: Final = (
     "This environment is configured as a worker, but this command needs the node directory. Run it on the"
     " node's machine, as the user that runs the node. For the commands that work remotely with a read-only"
-    " token, see docs/remote-access.md."
+    " token, see docs/operate.md#query-a-node-from-your-own-machine."
 )
 """The hint shown when a command that needs the node directory is run in a worker's environment."""
 OTHER_USER_HINT: Final = (

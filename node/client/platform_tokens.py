@@ -54,7 +54,9 @@ def resolve_token(setting: str) -> str:
         if setting.startswith(GITHUB_PREFIX):
             return _get_github_token(setting.removeprefix(GITHUB_PREFIX))
     except ConfigError as exc:
-        raise InvalidTokenError(str(exc), hint="See docs/workloads.md for how to set COMITY_TOKEN.") from exc
+        raise InvalidTokenError(
+            str(exc), hint="See docs/node-reference.md#workload-identity for how to set COMITY_TOKEN."
+        ) from exc
     return setting
 
 

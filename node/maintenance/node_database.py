@@ -35,7 +35,7 @@ from comity.protocol.errors import ConfigError, StoreError
 
 RECOVERY_ADVICE: Final = (
     "If you can't repair it, restore a backup with `comity node restore`. Only if you have no backup, run"
-    " `comity node replace-state` (see docs/recovery.md#node-wide-database)."
+    " `comity node replace-state` (see docs/node-reference.md#node-wide-database)."
 )
 
 

@@ -8,7 +8,7 @@ import sys
 
 from manual import ROOT, reference
 from manual.site import build_site, serve_site
-from manual.words import count_words
+from manual.words import count_words, find_long_guides
 
 
 def main() -> int:
@@ -39,8 +39,9 @@ def main() -> int:
 
     pages = count_words(ROOT)
     words = sum(pages.values())
-    failure = build_site(ROOT)
-    problems = [failure] if failure else []
+    problems = find_long_guides(pages)
+    if failure := build_site(ROOT):
+        problems.append(failure)
     if arguments.json:
         print(json.dumps({"words": words, "pages": pages, "problems": problems}))
     elif problems:

@@ -321,7 +321,7 @@ tests:
           - exp_labels: {severity: page, job: comity, instance: n}
             exp_annotations:
               summary: The node at n has stopped signing, because its disk was reverted to an earlier state.
-              runbook: docs/troubleshooting.md#disk-was-set-back
+              runbook: docs/troubleshooting.md#disk-was-reverted-to-an-earlier-state
       - alertname: ComityMemberAccused
         eval_time: 20m
         exp_alerts:

@@ -149,7 +149,7 @@ def admit(
         print_draft_summary(console, signing, value)
         console.print(
             "The new member must sign the draft before you propose it, and counts toward the quorum as soon"
-            " as it is admitted. See docs/join.md."
+            " as it is admitted. See docs/coalition-reference.md#join-a-coalition-with-files."
         )
 
     print_output(value, at.as_json, print_result)

@@ -410,7 +410,7 @@ def _print_project_summary(out: Console, project: Any) -> None:
         out.print(f"  {asset['asset']}: {asset['unbound']}")
     if unbound_assets:
         out.print(
-            "  The records for these assets have no content hash. See docs/stores.md for how to declare"
+            "  The records for these assets have no content hash. See docs/stores-reference.md for how to declare"
             " where an asset's data is stored, such as a file or a comity.Table."
         )
 

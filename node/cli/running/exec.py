@@ -86,7 +86,7 @@ def exec_process(
         Path,
         declare_option(
             "FILE",
-            "Intent file that declares the outputs, inputs, and purpose. See docs/exec.md.",
+            "Intent file that declares the outputs, inputs, and purpose. See docs/python.md#run-any-command.",
             "--intent",
         ),
     ],

@@ -40,4 +40,6 @@ def parse_layout(settings: Sequence[str], columns: Sequence[str]) -> FileLayout:
         return msgspec.convert(values, FileLayout, strict=False)
     except msgspec.ValidationError as exc:
         problem, _, path = str(exc).partition(" - at `$.")
-        raise LayoutError(path.rstrip("`"), f"{problem}. See docs/file-layouts.md") from None
+        raise LayoutError(
+            path.rstrip("`"), f"{problem}. See docs/recipients-reference.md#file-layouts"
+        ) from None

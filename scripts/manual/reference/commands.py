@@ -68,7 +68,9 @@ def page() -> str:
         "## Environment variables",
         format_table(("Variable", "Description"), sorted(_iter_environment_variables())),
     ]
-    parts.append("`comity exec` sets [additional variables](../exec.md) for the command it runs.")
+    parts.append(
+        "`comity exec` sets [additional variables](../python.md#run-any-command) for the command it runs."
+    )
     return "\n\n".join(parts)
 
 

@@ -18,7 +18,7 @@ from manual.markdown import escape_prose, format_table
 _INTRODUCTION: Final = """# Python reference
 
 This page documents the public Python API, grouped by module. Anything not listed here is internal. For complete
-examples, see the guides to [Python](../python.md), [Dagster](../dagster.md), [stores](../stores.md), and
+examples, see the guides to [Python](../python.md), [Dagster](../dagster.md), [stores](../stores-reference.md), and
 [launching runs](../launch.md)."""
 
 _MODULES: Final[dict[str, tuple[str, ...]]] = {
