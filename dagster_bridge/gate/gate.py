@@ -650,7 +650,19 @@ class Gate:
             )
             self._take_dbt_lease(context, client, request)
             started_at = client.clock()
-            response = request_decision(client, request, self.options.wait_max_s, log_wait, code.root)
+            decide = partial(
+                request_decision,
+                client,
+                wait_max_s=self.options.wait_max_s,
+                on_waiting=log_wait,
+                code=code.root,
+            )
+            if request.together:
+                response = decide(request)
+            else:
+                from comity.steps.dbt.missing_inputs import decide_on_buildable_models
+
+                request, response = decide_on_buildable_models(client, request, self.options.home, decide)
         except (NodeError, ConfigError) as exc:
             require_unenforced_step(step_key, exc, self.options.home, facts.output_assets, facts.ancestors)
             return None

@@ -124,6 +124,12 @@ class LeaseQueue:
         self._save()
         return None
 
+    def is_being_written(self, asset: str) -> bool:
+        """Check whether a step in any environment holds an unexpired lease with an asset ID among its outputs."""
+        now = self._clock.monotonic()
+        held = (lease for lease in self._leases.values() if lease.is_held and lease.expires_at > now)
+        return any(asset in lease.outputs for lease in held)
+
     def list_versions_being_sent(self) -> list[bytes]:
         """Return the IDs of the versions whose exports hold the lease on their destination."""
         held = (lease for lease in self._leases.values() if lease.is_held)

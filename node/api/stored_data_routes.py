@@ -111,7 +111,11 @@ async def find_relations(at: NodeContextParam, body: RelationsRequest) -> Respon
         is_input = not body.realm and resolve_asset_id(at.core, name.asset) in permitted
         if not (is_input or at.is_asset_in_scope(name.asset, realm)):
             return None
-        return index.describe_input(name, with_permits=body.with_permits, with_gaps=body.with_gaps)
+        described = index.describe_input(name, with_permits=body.with_permits, with_gaps=body.with_gaps)
+        if described is None or not described.gaps:
+            return described
+        asset = resolve_asset_id(at.core, name.asset)
+        return replace(described, is_being_written=at.dependencies.leases.is_being_written(asset))
 
     inputs = await run_generator_incrementally(at.service, _map_incrementally(describe, body.inputs))
     if body.outputs is not None:

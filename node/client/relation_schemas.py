@@ -95,7 +95,7 @@ class InputRelation:
     column_classes: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
     """The classes of each column in the version's record. Needs `with_permits`."""
     rows: int = 0
-    """If the version is a view, the row count in its record. The remaining fields are also set only for a view."""
+    """If the version is a view, the row count in its record. The next four fields are also set only for a view."""
     columns: list[str] = field(default_factory=list[str])
     view_definition: str = ""
     """As in `RelationBuild`."""
@@ -103,6 +103,8 @@ class InputRelation:
     """The IDs of the assets that the view reads directly."""
     has_unrecorded_source: bool = False
     """Whether a `view_source` gap is due to a partitioned source, or a write without a record. Needs `with_gaps`."""
+    is_being_written: bool = False
+    """Whether a step, which may be the caller, holds a lease to write the asset. Set only if `gaps` has any."""
 
     def find_generation(self, relation: Relation) -> int:
         """Return the version that a reader of `relation` can cite, or 0 if there is none."""

@@ -66,7 +66,10 @@ def _run_without_permits(plan: DbtPlan, arguments: list[str]) -> None:
         tracer.trace_in_audit_mode(model)
         record_audit_mode_columns(plan, predictor, model)
 
-    run_dbt_in_audit_mode(arguments, report_model, check_selection)
+    def check_failed_model(model: DbtModel) -> None:
+        predictor.check_export_views(model)
+
+    run_dbt_in_audit_mode(arguments, report_model, check_selection, check_failed_model)
 
 
 def main(arguments: list[str]) -> None:

@@ -19,13 +19,13 @@ from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.model_tracer import ModelTracer
 from comity.steps.dbt.plan import DbtPlan, ModelResult
 from comity.steps.dbt.relation_content import hash_model_table
-from comity.steps.dbt.stored_views import digest_view_definition, trace_stored_query
-from comity.steps.dbt.view_records import has_rebuilt_source, list_source_names
+from comity.steps.dbt.stored_views import digest_stored_definition, trace_stored_query
+from comity.steps.dbt.view_records import has_rebuilt_source, is_recorded_view, list_source_names
 from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion
 
 
-def list_read_views(plan: DbtPlan, manifest: Any, readers: Iterable[str]) -> list[str]:
-    """Return the views that some models read, and that the step doesn't build."""
+def list_read_views(plan: DbtPlan, manifest: Any, adapter: Any, readers: Iterable[str]) -> list[str]:
+    """Return the views that some models read, and that the step doesn't build. The adapter must have a connection."""
     # A preview's views may be production's, which only production may record.
     if plan.is_preview or not plan.inputs:
         return []
@@ -34,7 +34,12 @@ def list_read_views(plan: DbtPlan, manifest: Any, readers: Iterable[str]) -> lis
         parents.update(list_direct_inputs(manifest.flat_graph, reader))
     views = list[str]()
     for node in filter(None, map(manifest.nodes.get, sorted(parents & plan.inputs.keys()))):
-        if node.config.materialized == "view" or has_rebuilt_source(plan.inputs[node.unique_id][0]):
+        recorded = plan.inputs[node.unique_id][0]
+        is_view = node.config.materialized == "view" or is_recorded_view(recorded)
+        # A custom materialization can create a view too.
+        if not is_view and recorded.digest:
+            is_view = getattr(DbtModel(adapter, node, {}).get_relation(), "type", "") == "view"
+        if is_view:
             views.append(node.unique_id)
     return views
 
@@ -86,7 +91,7 @@ def _describe_view(
     if content is None:
         return ModelResult.from_content(view.id, UNBOUND)
     with view.read_committed_state():
-        definition = digest_view_definition(view)
+        definition = digest_stored_definition(view)
         traced = trace_stored_query(view, list(content.columns))
     sources = ModelTracer(plan, manifest).describe(view, traced).columns if traced else []
     declared = read_dbt_columns(manifest.flat_graph, view.id, with_sources=False).classes

@@ -2,13 +2,14 @@
 
 Such a view shows the new rows at once, even if the command doesn't select it, skips it, or refuses it. The view was
 checked against the model's previous record, so it must not read a column that has gained a class, or rows that have
-lost a mask or a filter. Its values are also scanned for PII, and compared with what untraced code can read.
+lost a mask or a filter. Its values are also scanned for PII, and compared with what untraced code can read. If a
+build fails or is killed after it has changed the model's table, no record describes the rows, so the view is dropped.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import cached_property
 from typing import Any
@@ -23,6 +24,8 @@ from comity.protocol.decision_inputs.column_classes import PERSONAL, PLAIN
 from comity.protocol.decision_inputs.setting_names import get_setting_name
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.plan import DbtPlan
+from comity.steps.dbt.record_comparison import compare_with_record
+from comity.steps.dbt.relation_content import hash_model_table
 from comity.steps.dbt.relation_rules import RelationRules
 from comity.steps.dbt.scans import plan_scans
 from comity.steps.dbt.self_test import SelfTest
@@ -139,6 +142,62 @@ class ExposedViews:
                 view = DbtModel(adapter, self._manifest.nodes[key], {})
                 if cause := self._check_values(view):
                     yield f"{cause.message} {_drop_view(view)}"
+
+    def list_unfinished_models(self, selected: Collection[str]) -> set[str]:
+        """Return the shown models that an earlier step may have changed without a record, and that no other writes."""
+        unfinished = set[str]()
+        # A preview's records may be production's.
+        for key in () if self._plan.is_preview else self._exports_by_model:
+            recorded = self._find_record(key)
+            # A build in audit mode has checked its views, and leaves no record to compare with.
+            if recorded is None or "audit_mode" in recorded.gaps:
+                continue
+            has_gap = not {"unfinished_start", "lost_write"}.isdisjoint(recorded.gaps)
+            if has_gap and (key in selected or not recorded.is_being_written):
+                unfinished.add(key)
+        return unfinished
+
+    def check_unrecorded_models(
+        self, adapter: Any, keys: Iterable[str], overwritten: Collection[str] = ()
+    ) -> Iterator[str]:
+        """Drop the export views that show rows from an attempt that left no record, and yield a warning for each.
+
+        Args:
+            keys: The models that were attempted, whether or not their tables have changed.
+            overwritten: The models whose tables this step is known to have replaced.
+        """
+        for key in sorted(self._exports_by_model.keys() & keys):
+            with adapter.connection_named("comity"):
+                model = DbtModel(adapter, self._manifest.nodes[key], {})
+                views = list(filter(self._is_enforced, self._list_views(model)))
+                recorded = self._find_record(key)
+                if not views or (comparison := compare_with_record(model, recorded)) == "same":
+                    continue
+                is_overwritten = key in overwritten or (
+                    recorded is not None and "lost_write" in recorded.gaps
+                )
+                for view in views:
+                    if comparison == "changed" or is_overwritten:
+                        cause = self._check_recorded_rows(view, model)
+                    else:
+                        # Without a hash, only the values can show that the attempt has exposed something.
+                        cause = self._check_values(view)
+                    if cause is not None:
+                        self._unscanned.discard(view.id)
+                        yield f"{cause.message} {_drop_view(view)}"
+
+    def _check_recorded_rows(self, view: DbtModel, model: DbtModel) -> CodedReason | None:
+        """Explain why a view can't show a model's unrecorded rows, unless it still has its own recorded rows."""
+        recorded = self._find_record(view.id)
+        content = hash_model_table(view) if recorded and recorded.digest else None
+        if recorded and content and content.digest == recorded.digest:
+            return None
+        name = model.node.name
+        message = (
+            f"The export {view.node.name} is a view of {name}, which a build has changed without a record. Its rows"
+            f" can't be checked until {name} has been built again."
+        )
+        return CodedReason("content_changed", message=message)
 
     # Which views show a model
 
@@ -286,7 +345,7 @@ class ExposedViews:
 
     def _check_values(self, view: DbtModel) -> CodedReason | None:
         """Scan and compare an export view's values as its own build would, and return the cause of a refusal."""
-        problem = f"The export {view.node.name} is a view of rows that this run has changed."
+        problem = f"The export {view.node.name} is a view of rows that a build may have changed."
         unchecked = CodedReason(NOT_ENFORCEABLE, message=f"{problem} Comity can't check its values.")
         permits = self._list_permits(view)
         if not permits and self._untraced.has_untraced_values(view):

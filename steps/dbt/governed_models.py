@@ -155,6 +155,8 @@ class PermitEnforcer:
         self._undeclared_exports = UndeclaredExports(plan)
         self._manifest: Any = None
         self._inputs = InputVersions(plan, None)
+        self._attempted = set[str]()
+        """The selected models that this command has tried to build, or that an earlier one has left unfinished."""
 
     def check_parsed_project(
         self, project: str, graph: Mapping[str, Any], macros: Iterable[tuple[str, str]]
@@ -193,10 +195,18 @@ class PermitEnforcer:
 
     def on_before_models(self, adapter: Any, selected: Iterable[str]) -> None:
         """Have the step record the unselected views whose rows have changed, or else stop their readers."""
-        readers = (self._plan.models.keys() & selected) - self._plan.stopped.keys()
-        if not (views := list_read_views(self._plan, self._manifest, readers)):
+        permitted = self._plan.models.keys() & selected
+        readers = permitted - self._plan.stopped.keys()
+        unfinished = self._exposed.list_unfinished_models(permitted)
+        # A selected model may be repaired by its build, so its export views are checked afterward.
+        self._attempted |= unfinished & permitted
+        for warning in self._exposed.check_unrecorded_models(adapter, unfinished - permitted):
+            log_to_dbt(warning)
+        if not self._plan.inputs:
             return
         with adapter.connection_named("comity"):
+            views = list_read_views(self._plan, self._manifest, adapter, readers)
+            views = self._inputs.list_recordable_views(adapter, views)
             changed = measure_changed_views(self._plan, self._manifest, adapter, views)
         if not changed:
             return
@@ -205,10 +215,25 @@ class PermitEnforcer:
         self._plan.stopped.update(response.stopped if response else dict.fromkeys(readers, _STEP_ENDED))
 
     def on_after_models(self, adapter: Any) -> None:
-        """Drop the selected export views that dbt didn't build, if they expose the rows of a model that it did."""
+        """Drop the export views that expose the rows of a failed model, or that dbt didn't get as far as checking."""
         built = [key for key, result in self._results.read_latest().items() if result.problem is None]
+        failed = self._attempted.difference(built)
+        for warning in self._exposed.check_unrecorded_models(
+            adapter, failed, self._results.list_overwritten()
+        ):
+            log_to_dbt(warning)
         for warning in self._exposed.check_unbuilt_views(adapter, built):
             log_to_dbt(warning)
+
+    def on_refused_start(self, adapter: Any) -> None:
+        """Drop the export views that an earlier step has left unchecked, although this one may build nothing."""
+        unfinished = self._exposed.list_unfinished_models(self._plan.models)
+        for warning in self._exposed.check_unrecorded_models(adapter, unfinished):
+            log_to_dbt(warning)
+
+    def on_stored_failure(self, model: DbtModel) -> None:
+        if model.id in self._plan.models:
+            self._results.append_replaced_model(model.id)
 
     def on_before_build(self, model: DbtModel) -> None:
         """Restrict a model's query to its permit before dbt builds it.
@@ -593,6 +618,8 @@ class PermitEnforcer:
 
     def on_model_reached(self, unique_id: str, *, is_skipped: bool) -> None:
         self._results.append_reached_model(unique_id, is_skipped=is_skipped)
+        if not is_skipped:
+            self._attempted.add(unique_id)
 
     def on_before_test(self, test: DbtModel) -> None:
         if problem := self._undeclared_exports.explain_exposed_failures(test):

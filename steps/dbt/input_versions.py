@@ -7,9 +7,11 @@ versions that were last built there, and their records must cite those instead.
 from __future__ import annotations
 
 import threading
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from typing import Any
 
-from comity.libraries.sql_tracing.dbt_manifest import compute_default_asset_name
+from comity.libraries.sql_tracing.dbt_manifest import compute_default_asset_name, list_direct_inputs
 from comity.node.client import InputSpec
 from comity.node.client.relation_schemas import InputRelation
 from comity.node.client.stored_data_schemas import BLOCKING_GAPS, Relation
@@ -22,6 +24,7 @@ from comity.steps.dbt.changed_views import (
 )
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.plan import DbtPlan
+from comity.steps.dbt.record_comparison import Comparison, compare_with_record
 from comity.steps.dbt.relation_content import hash_model_table
 from comity.steps.dbt.relation_rules import describe_other_relation
 from comity.steps.dbt.relations import (
@@ -31,7 +34,7 @@ from comity.steps.dbt.relations import (
     point_node_at,
     resolve_attached_relation,
 )
-from comity.steps.dbt.view_records import has_rebuilt_source
+from comity.steps.dbt.view_records import has_rebuilt_source, is_recorded_view, list_source_names
 from comity.steps.tables.formats import UnwritableError, build_unwritable_error
 
 
@@ -44,6 +47,8 @@ class InputVersions:
         self._lock = threading.Lock()
         self._earlier: dict[str, list[InputSpec]] | None = None
         self._digests: dict[str, str] = {}
+        self._comparisons: dict[str, Comparison] = {}
+        self._ids = {name: key for key, name in plan.names.items()}
 
     def list_earlier_versions(self) -> list[InputSpec]:
         with self._lock:
@@ -56,6 +61,8 @@ class InputVersions:
             `UnwritableError`: if no record describes a table that the model reads.
         """
         warnings: dict[str, str] = {}
+        permitted = self._plan.models.get(model.id)
+        is_exported = permitted is not None and permitted.export is not None
         for parent, relation, is_deferred in iter_read_relations(model.adapter, self._manifest, model.node):
             if is_deferred and parent in self._plan.models:
                 problem = f"dbt would defer to {relation.name} instead of reading the {parent} that this step builds."
@@ -64,7 +71,9 @@ class InputVersions:
                 if not recorded.is_elsewhere(
                     resolve_attached_relation(model.adapter, relation, recorded.relation)
                 ):
-                    self._require_recorded_rows(model, parent, relation, recorded)
+                    self._require_recorded_rows(
+                        model.adapter, parent, relation, recorded, is_exported=is_exported
+                    )
                     continue
                 problem = describe_other_relation(recorded, relation)
                 if is_deferred and not self._plan.is_preview:
@@ -86,7 +95,18 @@ class InputVersions:
                     )
             if parent in warnings:
                 self._remember_earlier_versions(model, parent, relation)
+            if not is_deferred:
+                self._require_recorded_sources(model.adapter, parent, is_exported=is_exported)
         return warnings
+
+    def list_recordable_views(self, adapter: Any, views: Iterable[str]) -> list[str]:
+        """Omit the views that a new record would misdescribe. `check_parents` refuses their readers."""
+        recordable = list[str]()
+        for view in views:
+            with suppress(UnwritableError):
+                self._require_recorded_sources(adapter, view, is_exported=False)
+                recordable.append(view)
+        return recordable
 
     def predict_start(self, model: DbtModel) -> None:
         """In audit mode, raise `UnwritableError` if the node would refuse a model's inputs when the step starts."""
@@ -109,7 +129,7 @@ class InputVersions:
                     raise build_unwritable_error(
                         "content_changed", problem, f"Select {recorded.asset} in the same run."
                     )
-        views = list_read_views(self._plan, self._manifest, [model.id])
+        views = list_read_views(self._plan, self._manifest, model.adapter, [model.id])
         for changed in measure_changed_views(self._plan, self._manifest, model.adapter, views):
             inputs = self._plan.inputs.get(changed.model)
             recorded = inputs[0] if inputs else self._plan.view_records[self._plan.names[changed.model]]
@@ -137,26 +157,69 @@ class InputVersions:
         names = {compute_default_asset_name(graph["sources"][key]) for key in ids if key in graph["sources"]}
         return {key for key in seeds if compute_default_asset_name(graph["nodes"][key]) in names}
 
+    def _require_recorded_sources(self, adapter: Any, view: str, *, is_exported: bool) -> None:
+        """Require the same evidence for each model behind a view as for a direct read. A table has no such models."""
+        for key, recorded in self._iter_records_behind(view):
+            relation = identify_relation(adapter, self._manifest.nodes[key])
+            if recorded.is_elsewhere(relation):
+                continue
+            if not is_recorded_view(recorded):
+                self._require_recorded_rows(adapter, key, relation, recorded, is_exported=is_exported)
+            elif (is_exported or not self._plan.is_waived) and self._has_other_query(adapter, key, recorded):
+                problem = f"The view {recorded.asset} no longer has its recorded query."
+                raise build_unwritable_error(
+                    "content_changed",
+                    problem,
+                    f"Select {recorded.asset} and any views of it in the same run.",
+                )
+
+    def _iter_records_behind(self, view: str) -> Iterator[tuple[str, InputRelation]]:
+        """Yield the ID and record of each model whose rows a view shows, and that the step doesn't build."""
+        if self._plan.is_preview:
+            return
+        keys = [view]
+        for key in keys:
+            node = self._manifest.nodes.get(key)
+            if node is None:
+                continue
+            sources = set[str]()
+            recorded = self._plan.view_records.get(self._plan.names.get(key, ""))
+            recorded = recorded or next(iter(self._plan.inputs.get(key, ())), None)
+            # The project describes only the views that this step builds.
+            if key in self._plan.models:
+                if node.config.materialized == "view":
+                    sources.update(list_direct_inputs(self._manifest.flat_graph, key))
+            elif recorded is not None:
+                sources.update(self._ids.get(name, "") for name in list_source_names(recorded))
+                # An input that was built in audit mode is rebuilt or adopted before its readers are enforced.
+                if key != view and not (self._plan.in_audit_mode and "audit_mode" in recorded.gaps):
+                    yield key, recorded
+            keys.extend(sorted(sources.difference(keys)))
+
+    def _has_other_query(self, adapter: Any, key: str, recorded: InputRelation) -> bool:
+        if key not in self._comparisons and recorded.view_definition:
+            view = DbtModel(adapter, self._manifest.nodes[key], {})
+            self._comparisons[key] = compare_with_record(view, recorded)
+        return self._comparisons.get(key) == "changed"
+
     def _require_recorded_rows(
-        self, model: DbtModel, parent: str, relation: Relation, recorded: InputRelation
+        self, adapter: Any, parent: str, relation: Relation, recorded: InputRelation, *, is_exported: bool
     ) -> None:
-        """Refuse a changed parent, such as one that plain dbt has rebuilt, if it is filtered or feeds an export."""
+        """Refuse a changed table if it is filtered, feeds an export, or may have been written since its record."""
         node = self._manifest.nodes.get(parent)
         is_comparable = recorded.digest and recorded.relation is not None
         if node is None or not is_comparable or parent in self._plan.models or self._plan.is_preview:
             return
         is_filtered = any(restriction.code in LIST_FILTERS for restriction in recorded.restrictions)
-        permitted = self._plan.models.get(model.id)
-        is_exported = permitted is not None and permitted.export is not None
+        is_in_doubt = bool(recorded.gaps) and not self._plan.is_waived
         # A view's rows change with its sources.
-        if not is_filtered and not (is_exported and node.config.materialized != "view"):
+        if not is_filtered and (is_recorded_view(recorded) or not (is_exported or is_in_doubt)):
             return
-        if self._hash_table(model.adapter, node, relation) not in ("", recorded.digest):
+        if self._hash_table(adapter, node, relation) not in ("", recorded.digest):
             risk = "people whom its list excludes" if is_filtered else "data that its record doesn't describe"
             problem = f"{recorded.asset} no longer matches its record, so it may contain {risk}."
-            raise build_unwritable_error(
-                "content_changed", problem, f"Select {recorded.asset} in the same run."
-            )
+            fix = f"Select {recorded.asset} and any views of it in the same run."
+            raise build_unwritable_error("content_changed", problem, fix)
 
     def _remember_earlier_versions(self, model: DbtModel, parent: str, relation: Relation) -> None:
         with self._lock:

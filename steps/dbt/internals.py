@@ -19,6 +19,7 @@ from typing import Any, Final, Protocol, TypeAlias
 from comity.libraries.sql_tracing.dbt_environment import WHEEL_OPTION, reject_dbt_2
 from comity.node.client.stored_data_schemas import Relation
 from comity.protocol.errors import ConfigError
+from comity.steps.dbt.failed_builds import watch_commit
 from comity.steps.dbt.kept_tables import watch_writes
 from comity.steps.dbt.model import DbtModel, get_dbt_error_class
 from comity.steps.dbt.partial_parsing import install_stale_file_check
@@ -55,7 +56,7 @@ REQUIRED_DBT_APIS: Final = {
         "MicrobatchModelRunner.execute(self, model, ...)",
         "MicrobatchModelRunner.get_batches(self, model)",
         "RunTask.before_run(self, adapter, selected_uids, ...)",
-        "RunTask.after_run(self, ...)",
+        "RunTask.execute_nodes(self)",
     ),
     "dbt.task.runnable": (
         "GraphRunnableTask.execute_with_hooks(self, selected_uids, ...)",
@@ -100,6 +101,7 @@ _LATEST_VIEW_METHOD: Final = "_latest_version_pointer_identifier"
 
 SelectionCheck: TypeAlias = Callable[[Any, Mapping[str, Relation]], str]
 """A function like `ModelEnforcer.check_selection`."""
+ModelCallback: TypeAlias = Callable[[DbtModel], object]
 
 
 class ModelEnforcer(Protocol):
@@ -128,7 +130,11 @@ class ModelEnforcer(Protocol):
         ...
 
     def on_after_models(self, adapter: Any) -> None:
-        """Check what the run has left unbuilt. All nodes have finished, but the `on-run-end` hooks haven't run."""
+        """Check what is left unbuilt. The run's nodes have ended or been canceled, but no `on-run-end` hook ran."""
+        ...
+
+    def on_stored_failure(self, model: DbtModel) -> None:
+        """Record that a model has failed after its table or view was changed."""
         ...
 
     def on_before_test(self, test: DbtModel) -> None:
@@ -180,15 +186,18 @@ def run_dbt(arguments: list[str], enforcer: ModelEnforcer) -> None:
 
 
 def run_dbt_in_audit_mode(
-    arguments: list[str], on_built: Callable[[DbtModel], None], check: SelectionCheck | None = None
+    arguments: list[str],
+    on_built: ModelCallback,
+    check: SelectionCheck | None = None,
+    on_stored_failure: ModelCallback | None = None,
 ) -> None:
-    """Run the dbt CLI without enforcing permits, and call `on_built` for each model that it builds.
+    """Run the dbt CLI without enforcing permits, and with the callbacks of `install_build_observer`.
 
-    If the installed dbt is not supported, it runs without the callback and the check.
+    If the installed dbt is not supported, it runs without the callbacks and the check.
     """
     with suppress(ConfigError):
         require_supported_dbt()
-        install_build_observer(on_built)
+        install_build_observer(on_built, on_stored_failure)
         if check is not None:
             _install_selection_check(check)
     import_module("dbt.cli.main").cli(arguments, prog_name="dbt")
@@ -200,14 +209,20 @@ def install_parsing_hooks() -> None:
     disable_state_plugin()
 
 
-def install_build_observer(on_built: Callable[[DbtModel], None]) -> None:
-    """Patch dbt to call `on_built` for each model that it has built."""
+def install_build_observer(on_built: ModelCallback, on_stored_failure: ModelCallback | None = None) -> None:
+    """Patch dbt to report each model that it has built, and each that has failed after its table was changed."""
 
     def build_and_report(original: Callable[[], Any], call_arguments: Mapping[str, Any]) -> Any:
         model = DbtModel(call_arguments["self"].adapter, call_arguments["model"], call_arguments["context"])
         watch_writes(model)
         watch_replacement(model)
-        result = original()
+        has_stored_result = watch_commit(model)
+        try:
+            result = original()
+        except Exception:
+            if on_stored_failure is not None and has_stored_result():
+                on_stored_failure(model)
+            raise
         on_built(model)
         return result
 
@@ -350,18 +365,16 @@ def install_enforcement_hooks(enforcer: ModelEnforcer) -> None:
         descendants: set[str] = selector.full_graph.select_children(excluded)
         return selected - excluded - descendants
 
-    def check_inputs(original: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
-        status = original()
-        enforcer.on_before_models(get_task_adapter(arguments["self"]), arguments["selected_uids"])
-        return status
-
     def build_model(original: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
         model = DbtModel(arguments["self"].adapter, arguments["model"], arguments["context"])
+        has_stored_result = watch_commit(model)
         try:
             _prepare_build(enforcer, model, arguments)
             watch_writes(model)
             result, is_built = run_materialization(original, arguments["model"], arguments["context"])
         except Exception as exc:
+            if has_stored_result():
+                enforcer.on_stored_failure(model)
             if reason := enforcer.explain_error(model, exc):
                 raise model.build_dbt_error(f"{exc}\n{reason}") from exc
             raise
@@ -404,8 +417,8 @@ def install_enforcement_hooks(enforcer: ModelEnforcer) -> None:
         "mark_node_as_skipped",
         functools.partial(_report_canceled_node, enforcer),
     )
-    patch_method(run.RunTask, "before_run", check_inputs)
-    patch_method(run.RunTask, "after_run", functools.partial(_check_unbuilt_models, enforcer))
+    patch_method(run.RunTask, "before_run", functools.partial(_check_inputs, enforcer))
+    patch_method(run.RunTask, "execute_nodes", functools.partial(_check_unbuilt_models, enforcer))
     patch_method(run.ModelRunner, "_execute_model", build_model)
     patch_method(run.MicrobatchBatchRunner, "_execute_model", build_model)
     patch_method(run.MicrobatchModelRunner, "execute", build_batches)
@@ -413,11 +426,19 @@ def install_enforcement_hooks(enforcer: ModelEnforcer) -> None:
         patch_method(run.ModelRunner, _LATEST_VIEW_METHOD, _check_latest_view_name)
 
 
+def _check_inputs(enforcer: ModelEnforcer, original: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
+    status = original()
+    enforcer.on_before_models(get_task_adapter(arguments["self"]), arguments["selected_uids"])
+    return status
+
+
 def _check_unbuilt_models(
     enforcer: ModelEnforcer, original: Callable[[], Any], arguments: Mapping[str, Any]
 ) -> Any:
-    enforcer.on_after_models(get_task_adapter(arguments["self"]))
-    return original()
+    try:
+        return original()
+    finally:
+        enforcer.on_after_models(get_task_adapter(arguments["self"]))
 
 
 def _check_bypassed_table(enforcer: ModelEnforcer, runner: Any) -> str:

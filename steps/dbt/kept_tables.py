@@ -1,6 +1,8 @@
 """Finds a materialization that ran, but left its table or materialized view as it was.
 
-Such a table still reflects the inputs of an earlier build, so a record of this build's inputs would be false.
+Such a table still reflects the inputs of an earlier build, so a record of this build's inputs would be false. That
+doesn't apply to a custom materialization that has compared its query with the table, and found no rows to add. Like an
+incremental model, it is recorded with rows from earlier runs.
 """
 
 from __future__ import annotations
@@ -30,6 +32,7 @@ _REPLACES_ROWS: Final = re.compile(
     re.DOTALL,
 )
 """Matches the start of a statement that replaces a table's rows, but for which `find_hook_targets` finds no target."""
+_QUERY_MARKER: Final = "comity_model_query"
 _RELATION_METHODS: Final = ("rename_relation", "drop_relation", "copy_table", "swap_table")
 """The adapters' methods that replace a table, with statements that don't pass through the model's wrapper."""
 
@@ -45,6 +48,9 @@ def watch_writes(model: DbtModel) -> None:
     effects: set[Effect] = {"unknown"} if getattr(model.get_relation(), "type", None) == "view" else set()
     model.has_written = is_written(effects)
     macros: list[str] = model.context["context_macro_stack"].call_stack
+    is_custom = model.materialized not in (*STANDARD_MATERIALIZATIONS, *STORED_QUERY_MATERIALIZATIONS)
+    may_append = is_custom and getattr(model.get_relation(), "type", None) == "table"
+    reads = set[str]()
 
     def check_call(original: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
         if "writes" in effects or any(macro.endswith(".run_hooks") for macro in macros):
@@ -52,9 +58,10 @@ def watch_writes(model: DbtModel) -> None:
         if "sql" in arguments:
             sql = str(arguments["sql"]).replace(model.sql.strip(), "select 1\n")
             effects.update(iter_effects(sql, model.dialect, model.node))
+            reads.update(_iter_reads(str(arguments["sql"]), model) if may_append else ())
         elif any(_is_own_relation(each, model.node) for each in arguments.values()):
             effects.add("writes")
-        model.has_written = is_written(effects)
+        model.has_written = is_written(effects) or reads == {"query", "table"}
         return original()
 
     # Each model has its own wrapper around the adapter.
@@ -85,6 +92,20 @@ def iter_effects(sql: str, adapter_type: str, node: Any) -> Iterator[Effect]:
         # A statement that can't be parsed may write the table, because it mentions it.
         if any(target.may_be(node) or not target.is_certain for target in targets):
             yield "writes"
+
+
+def _iter_reads(sql: str, model: DbtModel) -> Iterator[Literal["query", "table"]]:
+    """Yield whether the statements in `sql` run a model's query, and whether they read its existing table."""
+    name = re.escape(model.node.identifier.lower())
+    own_table = re.compile(rf"\b(?:from|join)\s+\S*?(?<!\w){name}(?![\w.]|\W\.)")
+    marked = sql.replace(model.sql.strip(), f"{_QUERY_MARKER}\n").lower()
+    for statement in _STATEMENT.findall(_COMMENT.sub(lambda match: match[1] or " ", marked)):
+        if _KEEPS_ROWS.search(statement):
+            continue
+        if _QUERY_MARKER in statement:
+            yield "query"
+        if own_table.search(statement) or (_QUERY_MARKER in statement and model.reads_itself):
+            yield "table"
 
 
 def _is_own_relation(value: Any, node: Any) -> bool:
@@ -118,7 +139,8 @@ def require_current_rows(model: DbtModel, *, can_refresh: bool = True) -> None:
             f"The materialization {model.materialized} left the existing {kind} as it was, so a new record would list"
             f" inputs that the {kind} may not reflect."
         )
-        fix = f"To keep the {kind}, run dbt with `--exclude {model.node.name}`. To rebuild it, drop it first."
+        fix = f"To keep the {kind}, run dbt with `--exclude {model.node.name}`. To rebuild it, drop it first"
+        fix += "." if kind == "view" else ", which permanently loses any rows that its inputs no longer have."
         raise build_unwritable_error("content_changed", problem, fix)
     if can_refresh:
         model.adapter.execute(f"refresh materialized view {model.name}", auto_begin=True)

@@ -6,6 +6,7 @@ This module uses dbt's private APIs, which `steps/dbt/internals.py` checks befor
 from __future__ import annotations
 
 import functools
+import re
 from collections.abc import Generator, Iterable
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -35,6 +36,8 @@ from comity.steps.storage.dataset_names import build_table_dataset_name
 _HUDI_COLUMNS: Final = frozenset(
     f"_hoodie_{name}" for name in ("commit_time", "commit_seqno", "record_key", "partition_path", "file_name")
 )
+_PYTHON_THIS: Final = re.compile(r"""[.'"]this\b""")
+"""Matches `dbt.this`, through which a Python model reads its own table."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -260,7 +263,11 @@ class DbtModel:
     @property
     def reads_itself(self) -> bool:
         """Whether the model's query references the model's own table."""
-        return bool(build_name_pattern(self.name).search(str(getattr(self.node, "compiled_code", ""))))
+        pattern = build_name_pattern(self.name)
+        # dbt appends the table's name to every Python model's compiled code.
+        if self.kind == "python":
+            return bool(_PYTHON_THIS.search(self.node.raw_code) or pattern.search(self.node.raw_code))
+        return bool(pattern.search(str(getattr(self.node, "compiled_code", ""))))
 
     @property
     def parents(self) -> list[str]:

@@ -72,9 +72,10 @@ class DbtPlan:
         predicted: With `in_audit_mode`, the permit that each model would get, keyed by unique ID.
         roles: Whether each of the project's models is an export, keyed by unique ID.
         approved: Under Dagster, the unique IDs of the models that need an approval.
-        view_records: The latest records of the export views and outdated input views, and of the assets behind them,
+        view_records: The latest records of the export views and input views, and of the assets behind them,
             keyed by asset name.
         reads: If an export view shows one of the step's models, the assets that each model reads, keyed by asset name.
+        is_waived: Whether the user allows unbound reads, so that an internal model may read a changed input.
     """
 
     models: dict[str, PermittedOutput]
@@ -101,6 +102,7 @@ class DbtPlan:
     approved: list[str] = field(default_factory=list[str])
     view_records: dict[str, InputRelation] = field(default_factory=dict[str, InputRelation])
     reads: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
+    is_waived: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -40,10 +40,16 @@ from comity.steps.dbt.follow_ups import (
     describe_failure,
     request_follow_up,
 )
+from comity.steps.dbt.missing_inputs import MISSING_INPUT
 from comity.steps.dbt.plan import DbtGuard, DbtPlan, ModelResult, ModelResultsFile, write_plan
 from comity.steps.dbt.remembered_lineage import fetch_model_lineage, list_model_codes, save_model_lineage
 from comity.steps.dbt.view_adoption import adopt_views
-from comity.steps.dbt.view_records import fetch_records_behind, has_rebuilt_source, list_source_names
+from comity.steps.dbt.view_records import (
+    fetch_records_behind,
+    has_rebuilt_source,
+    is_recorded_view,
+    list_source_names,
+)
 from comity.steps.lifecycle.errors import StepError, StepRefused, translate_node_error
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.node_access.retrying_client import RetryingClient
@@ -92,9 +98,7 @@ class StepPlan:
             self.ids[AssetName.from_id(output.asset).path]: replace(output, values=None) for output in outputs
         }
         stopped = {
-            self.ids[name]: cause
-            for name, cause in _iter_personal_export_refusals(refused)
-            if name in self.ids
+            self.ids[name]: cause for name, cause in _iter_failing_refusals(refused) if name in self.ids
         }
         left_out = sorted(set(self.ids.values()) - models.keys() - stopped.keys())
         code = sources or SourceManifest()
@@ -122,6 +126,7 @@ class StepPlan:
             defined_assets=list(defined),
             names={model: name for name, model in defined.items()},
             is_preview=bool(step.response.apart),
+            is_waived=step.input_facts.is_waived,
         )
         self._load_view_records(partial(fetch_step_relations, step), step.request, defined)
         for recorded in self.plan.view_records.values():
@@ -135,7 +140,8 @@ class StepPlan:
     ) -> None:
         """Add to the plan the records that dbt needs in order to check the views that it doesn't build."""
         exports = [name for name, model in defined.items() if model in self.plan.relations.export_relations]
-        records = fetch_records_behind(fetch, [*exports, *self.list_outdated_views()])
+        views = [first.asset for first, *_ in self.plan.inputs.values() if is_recorded_view(first)]
+        records = fetch_records_behind(fetch, exports if self.plan.is_preview else [*exports, *views])
         reads = dict[str, list[str]]()
         if any(not self.ids.keys().isdisjoint(list_source_names(each)) for each in records.values()):
             inputs = sorted({spec.asset for spec in request.inputs})
@@ -371,13 +377,18 @@ def fetch_step_relations(step: StepLifecycle, request: RelationsRequest) -> Rela
         ) from exc
 
 
-def _iter_personal_export_refusals(refused: Iterable[OmittedOutput]) -> Iterator[tuple[str, CodedReason]]:
-    """Yield the name and cause of each export that was refused because all of its allowlisted columns are personal."""
+def _iter_failing_refusals(refused: Iterable[OmittedOutput]) -> Iterator[tuple[str, CodedReason]]:
+    """Yield the name and cause of each omitted model that must fail, instead of being skipped.
+
+    Those are the exports whose allowlisted columns are all personal, and the readers of an input without a record.
+    """
     for output in refused:
         name = AssetName.from_id(output.asset).path
         causes = {cause.code: cause for cause in output.causes}
         if {"personal_kept", "extent_empty"} <= causes.keys():
             yield name, replace(causes["personal_kept"], message=f"{name}: {format_skip_reason(output)}")
+        elif MISSING_INPUT in causes:
+            yield name, replace(causes[MISSING_INPUT], message=f"{name}: {format_skip_reason(output)}.")
 
 
 def format_skip_reason(output: OmittedOutput) -> str:

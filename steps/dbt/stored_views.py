@@ -35,7 +35,12 @@ def read_view_definition(view: DbtModel) -> str:
 
 def digest_view_definition(model: DbtModel) -> str:
     """Return a digest of a view's stored definition, or `""` if that is unknown or the model isn't a view."""
-    definition = read_view_definition(model) if model.materialized == "view" else ""
+    return digest_stored_definition(model) if model.materialized == "view" else ""
+
+
+def digest_stored_definition(view: DbtModel) -> str:
+    """Return the same digest for any relation that is a view in the database, however its model is configured."""
+    definition = read_view_definition(view)
     return hashlib.sha256(definition.encode()).hexdigest() if definition else ""
 
 

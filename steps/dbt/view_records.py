@@ -15,6 +15,11 @@ def list_source_names(view: InputRelation) -> list[str]:
     return [AssetName.from_id(source).path for source in view.view_sources]
 
 
+def is_recorded_view(recorded: InputRelation) -> bool:
+    """Check whether a version was built as a view. The project may have changed its materialization since."""
+    return bool(recorded.view_sources or recorded.view_definition or recorded.columns)
+
+
 def has_rebuilt_source(recorded: InputRelation) -> bool:
     """Check whether an unrestricted view's record is outdated only by a source's newer version."""
     is_comparable = bool(recorded.digest and recorded.view_definition)

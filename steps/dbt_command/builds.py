@@ -29,6 +29,7 @@ from comity.steps.dbt.step_plan import fetch_step_relations
 from comity.steps.dbt_command.task import DbtTask
 from comity.steps.lifecycle.errors import (
     DENIAL_ERRORS,
+    StepError,
     StepRefused,
     WriteRefused,
     translate_node_error,
@@ -75,11 +76,17 @@ def start_models(task: DbtTask, step: StepLifecycle, models: DbtModels) -> None:
         input_kinds = step.classify_inputs(unread="unhashed")
         for name in models.list_outdated_views():
             input_kinds[name] = "hash_on_read"
-        step.start(
-            list(outputs.values()),
-            input_kinds=input_kinds,
-            has_read=any(step.should_verify_input(spec.asset) for spec in step.request.inputs),
-        )
+        try:
+            step.start(
+                list(outputs.values()),
+                input_kinds=input_kinds,
+                has_read=any(step.should_verify_input(spec.asset) for spec in step.request.inputs),
+            )
+        except StepError:
+            refused = PermitEnforcer(models.plan)
+            refused.load_manifest(task.manifest)
+            refused.on_refused_start(task.adapter)
+            raise
     values = next((output.values for output in step.response.outputs), None)
     enforcer = PermitEnforcer(
         replace(models.plan, values=values), partial(models.follow_up, step, log_to_dbt)

@@ -6,7 +6,7 @@ import threading
 from collections.abc import Mapping
 from functools import cache
 from itertools import chain
-from typing import Any
+from typing import Any, Final
 
 from comity.node.client import CheckRequest, CodedReason, NodeError, ReadRequest
 from comity.node.client.relation_schemas import InputRelation, RelationsRequest
@@ -22,6 +22,12 @@ from comity.steps.lifecycle.errors import ReadRefused, translate_node_error
 from comity.steps.lifecycle.exports import report_predicted_refusal
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.storage.interfaces import UNBOUND
+
+RETEST_ADVICE: Final = (
+    "Correct the data, and rebuild the tested model with `comity dbt build`, even if it is a view. If only the test"
+    " was wrong, correct it and run `comity dbt test` instead."
+)
+"""A passing test clears a failure only for the same rows, and correcting a source changes the rows of its views."""
 
 
 class DataTestReporter:
@@ -74,9 +80,7 @@ class DataTestReporter:
             )
             send_check_result(self._step.client, request, log_to_dbt)
             if not (request.passed or only_warns or request.realm):
-                log_to_dbt(
-                    f"Test {test.name} blocks this version of {name}, until it passes or you rebuild the model."
-                )
+                log_to_dbt(f"Test {test.name} blocks this version of {name}. {RETEST_ADVICE}")
         elif recorded is not None or self._step.client.is_worker:
             self._warn_unless_passed(
                 test, status, f"Comity can't confirm that it read the latest version of {name}"

@@ -6,6 +6,7 @@ import logging
 import os
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Final
 
 from comity.libraries.sql_tracing.dbt_declaration_schemas import DbtDeclarationsRequest
@@ -23,8 +24,10 @@ from comity.node.client.relation_schemas import RelationsRequest
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.dbt.dbt_log import log_to_dbt
+from comity.steps.dbt.missing_inputs import decide_on_buildable_models
 from comity.steps.dbt.relation_rules import RelationRules
 from comity.steps.dbt.remembered_lineage import fetch_model_lineage
+from comity.steps.dbt_command.data_tests import RETEST_ADVICE
 from comity.steps.dbt_command.task import DbtTask
 from comity.steps.evidence.measurement import CodeMeasurement, measure_context
 from comity.steps.lifecycle.errors import (
@@ -105,7 +108,10 @@ def request_permits(
             _require_production_target(task, client, request, options)
             _take_lease(task, client, request, stack)
         started_at = client.clock()
-        response = request_decision(client, request, options.wait_s, log_wait, code.root)
+        decide = partial(
+            request_decision, client, wait_max_s=options.wait_s, on_waiting=log_wait, code=code.root
+        )
+        request, response = decide_on_buildable_models(client, request, options.node, decide)
     except (NodeError, ConfigError) as exc:
         upstream = project.list_ancestors([*task.relations, *task.tests.values()])
         require_unenforced_step(project.name, exc, options.node, outputs, upstream)
@@ -204,6 +210,6 @@ def explain_omitted_models(response: StepResponse) -> dict[str, StepError]:
             causes = output.causes or response.causes
             text = f"{name} was refused: {format_reasons(causes)}."
             if any(cause.code == "observation_failed" for cause in causes):
-                text += " Rebuild that input, or have its test pass with `comity dbt test`. Then try again."
+                text += f" {RETEST_ADVICE}"
             errors[name] = StepRefused(text, causes, is_local=False)
     return errors

@@ -170,7 +170,9 @@ class GovernedRun:
             install_build_observer(ModelTracer(self._models.plan, self._task.manifest).trace_in_audit_mode)
             self._models.plan.stopped.update(find_mistyped_classes(self._models.plan, self._task.manifest))
         predictor = RefusalPredictor(self._models.plan, self._task.manifest)
-        install_build_observer(partial(record_audit_mode_columns, self._models.plan, predictor))
+        install_build_observer(
+            partial(record_audit_mode_columns, self._models.plan, predictor), predictor.check_export_views
+        )
         protect_exports(self._models.plan, known)
 
     def _check_unpermitted_models(self, get_client: Callable[[], NodeClient]) -> RelationsResponse:

@@ -38,6 +38,14 @@ MACROS = """
   {{ run_hooks(post_hooks) }}
   {% do adapter.commit() %} {{ return({'relations': [this.incorporate(type='table')]}) }}
 {% endmaterialization %}
+{% materialization appended, default %}
+  {% set rows = '(' ~ sql ~ ') where id not in (select id from ' ~ this ~ ')' %}
+  {% do run_query('create table if not exists ' ~ this ~ ' as from (' ~ sql ~ ') limit 0') %}
+  {% set count = run_query('select count(*) from ' ~ rows)[0][0] %}
+  {% call statement('main') %} {% if count %} insert into {{ this }} from {{ rows }} {% else %} select 1 {% endif %}
+  {% endcall %}
+  {% do adapter.commit() %} {{ return({'relations': [this.incorporate(type='table')]}) }}
+{% endmaterialization %}
 {% materialization swapped, default %}
   {% set table = this.incorporate(type='table') %} {% set next = make_intermediate_relation(table) %}
   {% call statement('main') %} create table {{ next }} as {{ sql }} {% endcall %}
@@ -127,6 +135,22 @@ def test_export_whose_sql_is_a_template_is_refused_until_it_selects_from_an_inte
     shop.write(staged=TEMPLATE, feed=select("staged", materialized="table"))
     shop.dbt("build").expect(0)
     assert shop.query("from feed") == [(1,), (2,), (3,)]
+
+
+def test_only_tables_that_can_keep_rows_are_recorded_with_older_rows(shop):
+    prepare(shop, history=select("customers", materialized="appended"), lookup=MODELS["lookup"])
+    for name, table in {"fresh": "dbt.ref('customers')", "own": "dbt.ref('customers') or dbt.this"}.items():
+        code = f"def model(dbt, session):\n    dbt.config(materialized='table')\n    return {table}\n"
+        (shop.folder / f"models/{name}.py").write_text(code)
+    shop.dbt("build").expect(0)
+
+    shop.dbt("build").expect(0)
+
+    media_types = {
+        name: shop.node.get_latest_version(name)["media_type"] for name in ("history", "fresh", "own")
+    }
+    assert {name for name, each in media_types.items() if "older-rows" in each} == {"history", "own"}
+    assert "lookup" not in shop.inspect()
 
 
 @pytest.mark.parametrize("runner", ["command", "dagster"])

@@ -330,3 +330,118 @@ def test_table_that_adoption_skipped_is_not_exported_as_an_unrecorded_source(crm
         assert "source_ambiguous" in report
     crm.dbt("run").expect(0)
     assert "personal_kept" in export("members")
+
+
+AFTER_COMMIT = "{{ config(post_hook=after_commit('analyze missing')) }}"
+# This commits the table in a way that only a hash reveals, as a killed build does.
+UNSEEN_COMMIT = "{{ config(post_hook=['commit', 'analyze missing']) }}"
+
+
+def write_failing_members(shop, failure):
+    shop.write(members=f"{failure} select id, last_name as plan from {PEOPLE}")
+
+
+@pytest.mark.parametrize(
+    ("runner", "failure"), [("command", AFTER_COMMIT), ("command", UNSEEN_COMMIT), ("dagster", UNSEEN_COMMIT)]
+)
+def test_view_of_a_table_that_failed_after_its_commit_is_neither_recorded_nor_read(crm, runner, failure):
+    write_members(crm)
+    crm.write(staged=select("members", materialized="view"), feed=select("staged"), mart=select("staged"))
+    crm.dbt("run").expect(0)
+    crm.dbt("run", "--select", "members").expect(0)
+    write_failing_members(crm, failure)
+    assert not build(crm, runner, "members")
+    versions = list(map(crm.node.get_latest_version, ("staged", "feed", "mart")))
+
+    assert not build(crm, runner, "feed", "mart")
+
+    assert crm.query("select plan from feed union select plan from mart") == [("annual",)]
+    assert list(map(crm.node.get_latest_version, ("staged", "feed", "mart"))) == versions
+    write_members(crm)
+    crm.dbt("run", "--select", "members", "staged", "feed", "mart").expect(0)
+
+
+@pytest.mark.parametrize("replaced", ["table members", "view near"])
+def test_export_is_refused_if_a_relation_behind_its_view_was_replaced(crm, replaced):
+    write_members(crm)
+    crm.write(
+        near=select("members", materialized="view"),
+        far=select("near", materialized="view"),
+        feed=select("far"),
+    )
+    crm.dbt("run").expect(0)
+    crm.query(f"create or replace {replaced} as select id, last_name as plan from raw.people")
+
+    crm.dbt("run", "--select", "feed").expect(1, feed="error")
+    crm.dbt("run", "--select", "far", "feed").expect(1)
+
+    assert crm.query("select distinct plan from feed") == [("annual",)]
+
+
+@pytest.mark.parametrize(("runner", "failure"), [("command", UNSEEN_COMMIT), ("dagster", AFTER_COMMIT)])
+def test_export_view_is_dropped_only_if_a_failed_build_has_changed_its_table(crm, runner, failure):
+    write_members(crm)
+    crm.write(feed=select("members", materialized="view"))
+    crm.dbt("run").expect(0)
+    write_failing_members(crm, "{{ config(post_hook='analyze missing') }}")
+    assert not build(crm, runner, "members", "feed")
+    assert crm.query("select distinct plan from feed") == [("annual",)]
+    write_failing_members(crm, failure)
+
+    assert not build(crm, runner, "members", "feed")
+
+    assert list_views(crm) == []
+    write_members(crm)
+    crm.dbt("run", "--select", "members", "feed").expect(0)
+
+
+def test_export_view_is_dropped_if_its_table_in_audit_mode_fails_after_its_commit(crm):
+    write_members(crm)
+    crm.write(feed=select("members", materialized="view"))
+    crm.dbt("run").expect(0)
+    crm.node.comity("audit-mode", "start", "members")
+    write_failing_members(crm, AFTER_COMMIT)
+
+    crm.dbt("run", "--select", "members").expect(1)
+
+    assert list_views(crm) == []
+
+
+@pytest.mark.parametrize("selection", ["other", "mart"])
+def test_next_command_drops_an_export_view_over_an_unfinished_build(crm, selection):
+    write_members(crm)
+    crm.write(feed=select("members", materialized="view"), mart=select("members"), other="select 1 as id")
+    crm.dbt("run").expect(0)
+    write_members(crm, "error('stopped')")
+    crm.dbt("run", "--select", "members").expect(1)
+    # This is what a build leaves behind if it is killed after its commit.
+    crm.query("create or replace table members as select id, last_name as plan from raw.people")
+
+    crm.dbt("run", "--select", selection).expect(int(selection == "mart"))
+
+    assert list_views(crm) == []
+
+
+def test_view_is_compared_although_the_project_now_configures_a_table(crm):
+    crm.write(staged=f"{VIEW} select id, plan from {PEOPLE}", mart=select("staged"))
+    crm.dbt("run").expect(0)
+    crm.write(staged=f"{{{{ config(materialized='table') }}}} select id, plan from {PEOPLE}")
+    load_people(crm, 70)
+
+    crm.dbt("run", "--select", "mart").expect(0)
+
+    staged = crm.node.get_latest_version("staged")
+    assert staged["rows"] == 70
+    assert staged["actuation"] in read_lineage(crm, "mart")
+
+
+@pytest.mark.parametrize("runner", ["command", "dagster"])
+def test_input_without_a_record_stops_only_its_readers_and_their_descendants(crm, runner):
+    write_members(crm)
+    crm.write(mart=select("members"), feed=select("mart"), other=f"select id from {PEOPLE}")
+
+    assert not build(crm, runner, "mart", "feed", "other")
+
+    assert crm.query("show tables") == [("other",)]
+    assert crm.node.get_latest_version("other")["rows"] == 60
+    crm.dbt("run", "--select", "members", "mart", "feed").expect(0)
