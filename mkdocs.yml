@@ -45,7 +45,7 @@ nav:
       - Scripts and commands: python.md
       - Databases, Spark, and lakes: warehouses.md
   - Write and roll out rules:
-      - Allow and mask columns: exports.md
+      - Allow and mask columns: masking.md
       - Write a policy: policies.md
       - Rule cookbook: rules.md
       - Roll out on existing data: audit-mode.md

@@ -112,7 +112,7 @@ async def test_site_search_finds_pages_by_industry_terms(copy: Path) -> None:
     shutil.copytree(DOCS, copy / "docs")
     assert build_site(copy) is None
     expected_pages = {
-        "masking": "exports.html",
+        "masking": "masking.html",
         "k-anonymity": "policy-reference.html",
         "row filter": "withdrawals.html",
         "audit log": "audit.html",

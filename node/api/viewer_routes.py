@@ -2,7 +2,7 @@
 
 These tokens have the `viewer` role. A listed route must not sign anything, change the node's settings or decisions,
 create a login link, or return rows, secret keys, or the salts that protect data. It may fetch missing signed records
-from partners. When you add a route, update "What the token reveals" in `docs/operate.md#query-a-node-from-your-own-machine`.
+from partners. When you add a route, update "What the token reveals" in `docs/node-reference.md`.
 """
 
 from __future__ import annotations

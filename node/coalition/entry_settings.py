@@ -71,7 +71,7 @@ BASE_RULES: Final = """\
 PERSONAL_RULE: Final = """\
 
 // Drop personal columns from assets that leave the organization. policy.toml says which columns and assets these are.
-// docs/rules.md of Comity has more rules. docs/exports.md#data-masking-and-row-filters says how to mask a column instead.
+// docs/rules.md of Comity has more rules. docs/masking.md says how to mask a column instead.
 @id("personal-stays") @mode("restrict") @reason("personal_column")
 forbid(principal, action == Action::"include", resource in DataClass::"outgoing")
 when { resource.column_class == "personal" };

@@ -31,7 +31,7 @@ from quick_terminal import QuickTerminal
 from transcripts import DocumentedFile, iter_page_steps
 
 DOCS = Path(__file__).parents[2] / "docs"
-PAGE = (DOCS / "exports.md").read_text()
+PAGE = (DOCS / "masking.md").read_text()
 LISTS_PAGE = (DOCS / "withdrawals.md").read_text()
 REFERENCE = (DOCS / "policy-reference.md").read_text()
 OBLIGATIONS = dict(re.findall(r"^\| `(.+)` \| `(\w+\(.+\))` \|$", REFERENCE, re.MULTILINE))

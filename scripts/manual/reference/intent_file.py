@@ -16,8 +16,8 @@ from manual.markdown import format_table
 _INTRODUCTION = """\
 # Intent file
 
-An intent file is a TOML file that describes a step for [`comity exec`](../python.md#run-any-command), including its inputs, outputs,
-code, and purpose. Paths are relative to the directory that contains the file.
+An intent file is a TOML file that describes a step for [`comity exec`](../python.md#run-any-command), including
+its inputs, outputs, code, and purpose. Paths are relative to the directory that contains the file.
 
 In the table of output keys, `separator` and all the keys after it apply only to [CSV files](../stores-reference.md#csv-files).
 If you omit them, Comity detects their values automatically."""
