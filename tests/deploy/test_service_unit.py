@@ -17,7 +17,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from comity.node.cli.operating.node_detach_and_stop import get_logout_warnings
+from comity.node.cli.terminal.background_node import get_logout_warnings
 from comity.node.clock import SystemClock
 from comity.node.maintenance.doctor_findings import DoctorContext
 from comity.node.maintenance.doctor_machine import check_service_unit

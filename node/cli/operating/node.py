@@ -222,6 +222,8 @@ def start(
     """
     home = at.load_signing_context().home
     if detach:
+        from comity.node.cli.terminal.background_node import start_in_background
+
         options = [f"--address={host}" for host in address or ()]
         options += [f"--listen={listen}"] if listen else []
         options += ["--until-eof"] if until_eof else []
@@ -275,7 +277,7 @@ def stop(at: CommonOptions) -> None:
     If you don't specify a node directory and the default directory doesn't exist, the command stops the local
     node of the project in the current directory.
     """
-    from comity.node.cli.operating.node_detach_and_stop import stop_local_nodes, stop_node
+    from comity.node.cli.terminal.background_node import stop_local_nodes, stop_node
     from comity.node.cli.terminal.invocation import get_running_command
 
     signing = at.load_signing_context()
@@ -283,20 +285,6 @@ def stop(at: CommonOptions) -> None:
     was_running = (stop_local_nodes if get_running_command().is_local else stop_node)(signing.home)
     message = f"The node in {signing.home.path} {'has stopped' if was_running else 'is not running'}."
     show_lines({"home": str(signing.home.path), "stopped": was_running}, at.as_json, message)
-
-
-def start_in_background(
-    home: NodeDirectory, log_file: Path | None, options: list[str], *, as_json: bool
-) -> dict[str, Any]:
-    """Start the node as a background process, and return its ready message."""
-    from comity.node.cli.operating.node_detach_and_stop import start_detached
-    from comity.node.node_dir.config import read_config
-
-    # Validate the node directory first, so that no log file is created in an invalid directory.
-    home.require_private()
-    read_config(home.config)
-    log = (log_file or home.logs / "node.log").absolute()
-    return start_detached(home, log, options, as_json=as_json)
 
 
 def _print_ready_message(ready: dict[str, Any], *, as_json: bool) -> None:

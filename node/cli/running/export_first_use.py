@@ -29,7 +29,7 @@ def can_guide_user(at: CommonOptions, node_directory: Path | None) -> bool:
 
 def start_unused_node(at: CommonOptions) -> None:
     """Start the node if it has never run. Someone may have stopped any other node on purpose, or run it elsewhere."""
-    from comity.node.cli.operating.node import start_in_background
+    from comity.node.cli.terminal.background_node import start_in_background
 
     home = at.load_signing_context().home
     if not _has_ever_run(home):

@@ -1,4 +1,4 @@
-"""Starts and stops the background process for `comity node start --detach` and `comity node stop`."""
+"""Starts and stops a node's background process, for `comity node start --detach`, `node stop`, and a first export."""
 
 from __future__ import annotations
 
@@ -32,7 +32,20 @@ STOP_TIMEOUT_S: Final = 60.0
 """The timeout for `comity node stop`. A node finishes its current commit before it exits."""
 
 
-def start_detached(home: NodeDirectory, log: Path, options: list[str], *, as_json: bool) -> dict[str, Any]:
+def start_in_background(
+    home: NodeDirectory, log_file: Path | None, options: list[str], *, as_json: bool
+) -> dict[str, Any]:
+    """Start the node as a background process, and return its ready message."""
+    from comity.node.node_dir.config import read_config
+
+    # Validate the node directory first, so that no log file is created in an invalid directory.
+    home.require_private()
+    read_config(home.config)
+    log = (log_file or home.logs / "node.log").absolute()
+    return _start_detached(home, log, options, as_json=as_json)
+
+
+def _start_detached(home: NodeDirectory, log: Path, options: list[str], *, as_json: bool) -> dict[str, Any]:
     """Run `comity node start` in a new session, and return its JSON ready message once the node is ready.
 
     If the node fails to start, this command exits with the same error and status. Ctrl-C also aborts the startup.
