@@ -42,7 +42,7 @@ from comity.steps.tables.pandas_types import get_schema_metadata
 from comity.steps.tables.parquet_reader import Int96ScanResult, ParquetReader
 from comity.steps.tables.parquet_types import build_type_hint_metadata
 
-ROW_GROUP_BYTES: Final = 128 * 1_048_576
+ROW_GROUP_BYTES: Final = 96 * 1_048_576
 """The size at which a row group is ended early, because the whole group is in memory while it is written."""
 COPY_ROWS: Final = 131_072
 COPY_BYTES: Final = 32 * 1_048_576
