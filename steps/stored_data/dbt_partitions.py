@@ -244,7 +244,7 @@ class StoredDbtModels:
             reason = f"The latest version is in {latest.relation.describe()}. {latest.description.error}"
             return StoredPartition(unreadable_reason=reason, is_record_out_of_reach=True)
         if not readable and is_inspection and record.actuation and not (record.digest or record.columns):
-            return StoredPartition(unreadable_reason="its materialization created no table or view")
+            return StoredPartition(skip_reason="its materialization created no table or view")
         if not readable:
             raise FileMissingError(own.description.error)
         stored = DbtPartition(asset=asset, table=readable[-1], rules=self._rules, recorded=recorded)

@@ -207,6 +207,8 @@ def _add_backups(result: InspectionResult, backups: Sequence[Backup]) -> Inspect
 def _explain_skip(selected: SelectedPartition) -> str:
     if selected.record.excluded:
         return _EXCLUSION_REASONS[selected.record.excluded]
+    if selected.stored.skip_reason:
+        return selected.stored.skip_reason
     return (
         "it has no record and no stored data" if selected.is_missing and not selected.record.actuation else ""
     )

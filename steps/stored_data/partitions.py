@@ -43,6 +43,7 @@ class StoredPartition:
         content: The data's digest, computed as for its record where possible.
         unreadable_reason: Why Comity can't open the data, or one of its recorded tables, if it knows the location.
         is_record_out_of_reach: Whether the latest record describes a table that this project's connection can't reach.
+        skip_reason: Why an inspection has nothing to check, if the record states that nothing was stored.
     """
 
     keeps_rows: ClassVar[bool] = False
@@ -51,6 +52,7 @@ class StoredPartition:
     content: MeasuredVersion = UNBOUND
     unreadable_reason: str = ""
     is_record_out_of_reach: bool = False
+    skip_reason: str = ""
 
     @property
     def is_readable(self) -> bool:

@@ -445,3 +445,15 @@ def test_input_without_a_record_stops_only_its_readers_and_their_descendants(crm
     assert crm.query("show tables") == [("other",)]
     assert crm.node.get_latest_version("other")["rows"] == 60
     crm.dbt("run", "--select", "members", "mart", "feed").expect(0)
+
+
+def test_view_whose_test_failed_is_unblocked_by_a_build_after_its_source_is_corrected(crm):
+    crm.write(staged=f"{VIEW} select id, plan from {PEOPLE}", mart=select("staged"))
+    crm.write("tests", has_few_rows="select id from {{ ref('staged') }} where id >= 50")
+    crm.dbt("build").expect(1, mart="skipped")
+    load_people(crm, 50)
+    assert "comity dbt build" in crm.dbt("run", "--select", "mart").expect(1).output
+
+    crm.dbt("build", "--select", "staged").expect(0)
+
+    crm.dbt("run", "--select", "mart").expect(0)
