@@ -809,7 +809,7 @@ def _print_tier_advice(out: Console, intent: IntentDetails) -> None:
         elif evidence["type"] == "software" and evidence["tier"]:
             out.print(
                 "      Tiers 2 and 3 are experimental, and require attestation hardware. Set COMITY_ATTESTER as"
-                " described in docs/attestation.md."
+                " described in docs/infrastructure.md#can-we-prove-where-a-step-ran."
             )
         elif deciding in ("code", "lock", "platform"):
             out.print(

@@ -66,7 +66,7 @@ def run_dbt(
     the subcommand, and dbt's options after it.
 
     A refused or deferred model fails like any other model, and appears in run_results.json with the reason. With
-    --json, Comity prints a report to stdout, and dbt's output goes to stderr. See docs/dbt-command.md.
+    --json, Comity prints a report to stdout, and dbt's output goes to stderr. See docs/dbt.md.
     """
     from comity.node.dev.dbt_project import load_dbt_function
 

@@ -24,7 +24,7 @@ _TO_HELP: Final = (
 )
 _LAYOUT_HELP: Final = (
     "A setting of the file to write, such as separator='|' or quoting=all. Can be repeated. See"
-    " docs/file-layouts.md."
+    " docs/recipients-reference.md#file-layouts."
 )
 _COLUMN_HELP: Final = "A column of the file, and its name in the header. Pass it for every column, in order."
 _BUNDLE_HELP: Final = "Write a bundle for the recipient. It reveals your policy and upstream asset names."
