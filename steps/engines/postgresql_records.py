@@ -69,7 +69,8 @@ def iter_record_batches(fetch_binary: FetchBinary, sql: str, encoding: str) -> I
     parts: list[bytes] = []
     sizes: list[int] = []
     for rows in fetch_binary(sql, _FETCH_ROWS):
-        records = list(filter(None, map(itemgetter(0), rows)))
+        cells: Iterator[bytes | None] = map(itemgetter(0), rows)
+        records = list(filter(None, cells))
         parts.append(b"".join(records))
         sizes += map(len, records)
         if len(sizes) >= BATCH_ROWS or sum(map(len, parts)) >= _BATCH_BYTES:

@@ -19,8 +19,8 @@ _INTRODUCTION = """\
 An intent file is a TOML file that describes a step for [`comity exec`](../python.md#run-any-command), including
 its inputs, outputs, code, and purpose. Paths are relative to the directory that contains the file.
 
-In the table of output keys, `separator` and all the keys after it apply only to [CSV files](../stores-reference.md#csv-files).
-If you omit them, Comity detects their values automatically."""
+In the table of output keys, `separator` and all the keys after it apply only to
+[CSV files](../stores-reference.md#csv-files). If you omit them, Comity detects their values automatically."""
 _ATTRIBUTE = re.compile(r"^ {4}(\w+): (.*(?:\n {8}.*)*)", re.MULTILINE)
 
 

@@ -39,7 +39,7 @@ def page() -> str:
             ("`outcome`", "Meaning"), [(f"`{name}`", meaning) for name, meaning in OUTCOMES.items()]
         ),
         "## Statuses",
-        "For retries, rollbacks, and other special cases, see [Audit](../audit-reference.md#find-blocked-and-failed-steps).",
+        "For retries and other special cases, see [Audit](../audit-reference.md#find-blocked-and-failed-steps).",
         format_table(("`status`", "Meaning"), [(f"`{name}`", meaning) for name, meaning in STATUSES.items()]),
         "## Templates",
         escape_prose(TEMPLATES_INTRODUCTION),

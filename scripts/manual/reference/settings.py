@@ -10,8 +10,8 @@ from manual.markdown import format_table
 _INTRODUCTION = """\
 # Settings
 
-A node reads its settings from the `node.toml` file in its [node directory](../node-reference.md#the-node-directory). After you
-edit the file, validate it with `comity config check` and restart the node.
+A node reads its settings from the `node.toml` file in its [node directory](../node-reference.md#the-node-directory).
+After you edit the file, validate it with `comity config check` and restart the node.
 
 Unknown keys cause an error. Relative paths are resolved from the node directory. To disable an optional feature, set
 its key to an empty string."""
