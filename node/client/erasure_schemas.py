@@ -77,6 +77,8 @@ class ErasureListResponse:
     """The number of listed people who are in the files of the latest delivery."""
     misformatted: int = 0
     """The number of entries that match nobody, and whose format is unlike those in the recipient's files."""
+    unrepeated: int = 0
+    """If not 0, the destination must not be written, because this many people of the notice there would be lost."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -50,7 +50,7 @@ from comity.steps.export.layout_storage import ExportWriter
 from comity.steps.export.packing import StagedFile
 from comity.steps.export.report import ExportReport
 from comity.steps.export.source import Source
-from comity.steps.lifecycle.errors import StepDeferred, StepRefused, translate_node_error
+from comity.steps.lifecycle.errors import StepDeferred, StepError, StepRefused, translate_node_error
 from comity.steps.python_api.step import Version, log
 from comity.steps.tables.arrow import pa, serialize_table
 from comity.steps.tables.batches import BatchedTable, to_batches
@@ -164,7 +164,8 @@ class ErasureList:
         """Write the notice that accompanies a delivery's files, or return `None` if it would list nobody.
 
         Raises:
-            `StepDeferred`: if the notice needs a confirmation.
+            `StepDeferred`: if the notice needs a confirmation, or would replace one whose people it can't repeat.
+            `StepRefused`: if the delivery's ZIP file would replace such a notice.
         """
         entry = self._entry
         name = format_file_name(self._settings.name, values)
@@ -174,13 +175,10 @@ class ErasureList:
         report.name_in_zip = name if entry.zip else ""
         by_record = {each[1].version.record: each for each in files}
         plan = self.report(NoticeTarget(list(by_record), destination.display, confirmed_people))
+        if plan.unrepeated:
+            raise _build_replacement_error(entry, destination.display, plan)
         if plan.waiting:
-            text = (
-                f"The erasure notice would list more than a tenth of the people whom {entry.key} gets, so it wasn't"
-                " sent. Check the list of erasures. If it is right, run `comity export --recipient"
-                f" {entry.key} --confirm-erasures {plan.waiting}`."
-            )
-            raise StepDeferred(text, [CodedReason("erasures_unconfirmed", message=text)])
+            raise build_confirmation_error(entry.key, plan.waiting)
         if plan.is_unmatched:
             log.warning(
                 "Comity: Nobody on the list of erasures of %s was found in its files. If it has received some of them,"
@@ -216,6 +214,31 @@ class ErasureList:
             attempt=ExportAttempt("", None),
             report=report,
         )
+
+
+def build_confirmation_error(key: str, people: int) -> StepDeferred:
+    text = (
+        f"The erasure notice would list more than a tenth of the people whom {key} gets, so it wasn't sent. Check the"
+        f" list of erasures. If it is right, run `comity export --recipient {key} --confirm-erasures {people}`."
+    )
+    return StepDeferred(text, [CodedReason("erasures_unconfirmed", message=text)])
+
+
+def _build_replacement_error(entry: RecipientEntry, destination: str, plan: ErasureListResponse) -> StepError:
+    """Explain why an earlier notice can't be replaced. If it is in a ZIP file, that stops the whole delivery."""
+    unsent = "The ZIP file" if entry.zip else "The erasure notice"
+    setting = "`zip`" if entry.zip else "the `name` of `erasures`"
+    text = (
+        f"{unsent} wasn't sent, because it would replace {destination} without repeating"
+        f" {format_count(plan.unrepeated, 'erased ID')} that {entry.key} may not have read yet. The next delivery with"
+        " another name will list the new people who are on the list then. To send it now, put the earlier IDs back"
+        f" on the list. To give every delivery its own name, add {{timestamp}} to {setting} in"
+        f" comity/{RECIPIENTS_FILE}, and run `comity policy publish`."
+    )
+    if plan.waiting:
+        text += f" {build_confirmation_error(entry.key, plan.waiting)}"
+    error_type = StepRefused if entry.zip else StepDeferred
+    return error_type(text, [CodedReason("export_not_sendable", message=text)])
 
 
 def _create_source(reader: ListImport, database: str) -> Source:

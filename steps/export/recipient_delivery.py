@@ -48,6 +48,11 @@ class FeedRun:
     error: BaseException | None = None
 
 
+def create_notice_run(entry: RecipientEntry) -> FeedRun:
+    report = ExportReport(NOTICE_LABEL, destination=entry.to)
+    return FeedRun(Feed(NOTICE_LABEL, "", ""), ExportAttempt("", None), report)
+
+
 class RecipientDelivery:
     """One delivery to a recipient, or its dry run.
 
@@ -219,19 +224,15 @@ class RecipientDelivery:
                 for run, file in zip(runs, staged, strict=True):
                     run.error = exc if file in delivery.current else None
 
-    def _create_notice_run(self) -> FeedRun:
-        report = ExportReport(NOTICE_LABEL, destination=self._entry.to)
-        return FeedRun(Feed(NOTICE_LABEL, "", ""), ExportAttempt("", None), report)
-
     @property
     def _has_notice_failed(self) -> bool:
-        """Whether the notice stops the delivery. One that only waits for a confirmation doesn't."""
+        """Whether the notice stops the delivery. One that only waits doesn't."""
         error = self.notice.error if self.notice else None
         return error is not None and not is_waiting_for_decision(error)
 
     def _read_erasures(self) -> bool:
         """Read the recipient's list of erasures, if it has one, and return whether the delivery can continue."""
-        run = self._create_notice_run()
+        run = create_notice_run(self._entry)
         if self._entry.erasures is not None:
             with self._blame([run]):
                 self._erasures = ErasureList(self._client, self._entry, self._entry.erasures)
@@ -245,7 +246,7 @@ class RecipientDelivery:
         for each, file in zip(self.runs, staged, strict=True):
             assert each.job is not None and each.job.permitted is not None  # noqa: S101, PT018  # the file is staged
             files.append((each.feed, file, each.job.permitted))
-        self.notice = run = self._create_notice_run()
+        self.notice = run = create_notice_run(self._entry)
         with self._blame([run]):
             notice = self._erasures.stage_notice(
                 files, self._values, self._common.confirmed_erasures, run.report

@@ -25,11 +25,11 @@ from comity.protocol.errors import ComityError, ConfigError
 from comity.steps.export import feeds
 from comity.steps.export.attempts import ExportAttempt, is_waiting_for_decision
 from comity.steps.export.command import connect_to_node
-from comity.steps.export.erasure_notice import NOTICE_LABEL, ErasureList
+from comity.steps.export.erasure_notice import NOTICE_LABEL, ErasureList, build_confirmation_error
 from comity.steps.export.filter_lists import ListImport
 from comity.steps.export.options import ExportOptions
 from comity.steps.export.project import find_export_project
-from comity.steps.export.recipient_delivery import FeedRun, RecipientDelivery
+from comity.steps.export.recipient_delivery import FeedRun, RecipientDelivery, create_notice_run
 from comity.steps.export.report import ExportReport
 from comity.steps.lifecycle.errors import StepError, StepRefused
 from comity.steps.node_access.node_location import find_configured_node
@@ -67,6 +67,7 @@ class FeedJob:
             raise ConfigError("--sequence needs exactly one --recipient, which has {sequence} in a name.")
         self._imported_lists: dict[str, str] = {}
         self._results: list[dict[str, object]] = []
+        self._feed_counts = Counter[str]()
 
     def run(self) -> None:
         """Send each recipient's files and print their results, and then exit with the status of the worst one."""
@@ -76,7 +77,6 @@ class FeedJob:
                 self._refuse_date(recipient, risk)
             elif reason := self._find_skip_reason(recipient):
                 self._skip(recipient, reason)
-                self._report_untold(recipient)
             else:
                 self._send(recipient)
 
@@ -84,18 +84,25 @@ class FeedJob:
         if self._at.as_json:
             print_json({"date": self._day.isoformat(), "feeds": self._results})
         if counts["failed"]:
-            print_to_stderr(f"{counts['failed']} of {counts.total() - counts['skipped']} feeds failed.")
+            tried = self._feed_counts.total() - self._feed_counts["skipped"]
+            print_to_stderr(f"{self._feed_counts['failed']} of {tried} feeds failed.")
             raise typer.Exit(NEGATIVE)
         if counts["waiting"]:
             raise typer.Exit(DEFERRED)
 
     def _report_untold(self, recipient: PublishedRecipient) -> None:
-        """Let the node warn about the erasures of a recipient that gets no notices anymore."""
+        """Let the node warn about a skipped recipient's erasures, and show a notice that awaits a confirmation."""
         entry = recipient.entry
-        if entry.erasures is None or self._selection.is_dry_run or not feeds.describe_stop(recipient):
+        if entry.erasures is None or self._selection.is_dry_run:
             return
         try:
-            ErasureList(self._client, entry, entry.erasures).update_backlog()
+            erasures = ErasureList(self._client, entry, entry.erasures)
+            if feeds.describe_stop(recipient):
+                erasures.update_backlog()
+            elif waiting := erasures.report().waiting:
+                notice = create_notice_run(entry)
+                notice.error = build_confirmation_error(entry.key, waiting)
+                self._show_result(recipient, notice)
         except ComityError as exc:
             print_to_stderr(f"The warnings about the erasures of {entry.key} may be outdated. {exc}")
 
@@ -146,6 +153,7 @@ class FeedJob:
         for feed in recipient.entry.files:
             result = {"outcome": "skipped", "reason": reason}
             self._show(recipient, feed, "skipped", result, f"Skipped. {reason}")
+        self._report_untold(recipient)
 
     def _refuse_date(self, recipient: PublishedRecipient, risk: str) -> None:
         """Show that a recipient's files weren't sent. No attempt is saved, because its feeds are healthy."""
@@ -225,6 +233,9 @@ class FeedJob:
     ) -> None:
         key = recipient.entry.key
         self._results.append({"recipient": key, "asset": feed.export, "status": status, **result})
+        # An erasure notice has a result too, but isn't a feed.
+        if feed in recipient.entry.files:
+            self._feed_counts[status] += 1
         if not self._at.as_json:
             show_lines({}, self._at.as_json, f"{key} {feed.export}: {lines[0]}", *lines[1:])
 

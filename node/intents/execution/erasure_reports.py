@@ -128,11 +128,26 @@ def compare_list(search: ErasureSearch, request: ErasureListRequest) -> ListComp
     response = ErasureListResponse(
         by_hand=backlog.by_hand, still_sent=backlog.still_sent, misformatted=backlog.misformatted
     )
-    if not groups.spellings or version.hex() not in target.versions:
+    waiting = len(due) if backlog.is_waiting and len(due) > target.confirmed_people else 0
+    if request.target is None:
+        return ListComparison(backlog, replace(response, waiting=waiting))
+    has_notice = bool(groups.spellings) and version.hex() in target.versions
+    if has_notice:
+        response = replace(response, waiting=waiting)
+    else:
         is_compared = bool(target.versions and request.people and backlog.attempt_numbers)
-        return ListComparison(backlog, replace(response, is_unmatched=is_compared and not groups.received))
-    if backlog.is_waiting and len(due) > target.confirmed_people:
-        return ListComparison(backlog, replace(response, waiting=len(due)))
+        response = replace(response, is_unmatched=is_compared and not groups.received)
+
+    # The recipient may not have read an earlier notice with this name. A ZIP file replaces it even without a notice.
+    is_planned = has_notice and not waiting
+    repeated = set(decode_hashes(people.encode(groups.spellings if is_planned else ())))
+    if is_planned or search.history.entry.zip:
+        lost = search.count_lost_people(target.destination, repeated)
+        if lost and (due or search.history.entry.zip):
+            response = replace(response, unrepeated=lost)
+        is_planned = is_planned and not lost
+    if not is_planned:
+        return ListComparison(backlog, response)
 
     positions: dict[str, list[int]] = {}
     for position, own in groups.spellings.items():

@@ -195,8 +195,11 @@ class ErasureSearch:
 
     @property
     def key_names(self) -> list[IndexKeyName]:
+        """The names of `keys`, in the same order, which is also that of a notice's hashes."""
         indexed = (each for each in chain(*self.columns.values()) if each.check in self.keys)
-        return list(dict.fromkeys(IndexKeyName(each.kind, each.salt, each.check) for each in indexed))
+        names = dict.fromkeys(IndexKeyName(each.kind, each.salt, each.check) for each in indexed)
+        checks = list(self.keys)
+        return sorted(names, key=lambda name: checks.index(name.check))
 
     @property
     def is_incomplete(self) -> bool:
@@ -288,6 +291,38 @@ class ErasureSearch:
             ):
                 covering.append(notice)
         return covering
+
+    def count_lost_people(self, destination: str, repeated: set[int]) -> int:
+        """Count the people who count as told only because of the notice that a file at `destination` would replace.
+
+        Args:
+            repeated: The hashes of the people in the new notice, and of their listed spellings.
+        """
+        # Each notice has passed this check, so the latest one has the people of those that it replaced.
+        earlier = [each for each in self.history.notices if each.destination == destination]
+        if not earlier:
+            return 0
+        people = _decode_people(earlier[-1])
+        rejoined = self.find_upcoming(people)
+        lost = set[int]()
+        for position, receipts in self.find_receipts(people).items():
+            for form, receipt in receipts.items():
+                covering = self.list_covering_notices(people, position, form, receipt)
+                is_only_there = {notice.destination for notice in covering} == {destination}
+                if is_only_there and repeated.isdisjoint(
+                    people.get_hashes(position, is_exact=receipt.is_mixed)
+                ):
+                    lost.add(position)
+        return len(lost - rejoined)
+
+
+def _decode_people(notice: Notice) -> ListedPeople:
+    """Return a delivered notice's people, whose hashes are stored one key after another."""
+    checks = list(dict.fromkeys(key.check for key in notice.keys))
+    hashes = decode_hashes(notice.people)
+    size = len(hashes) // len(checks)
+    by_check = {check: hashes[number * size : (number + 1) * size] for number, check in enumerate(checks)}
+    return ListedPeople(size // 2, by_check)
 
 
 def _select_columns(

@@ -94,6 +94,11 @@ def test_large_notice_waits_for_a_confirmation_while_the_feed_continues(shop):
     start(shop)
     write_ids(PEOPLE[5:], PEOPLE[:5])
     assert send(shop, 2, status=75) == {"exports/members": "delivered", "erasures": "waiting"}
+    skipped, notice = shop.node.comity(
+        "export", "--all", "--missing", "--yes", "--date", "2030-01-02", status=75
+    )["feeds"]
+    assert (skipped["status"], notice["status"]) == ("skipped", "waiting")
+    assert "--confirm-erasures 5" in notice["error"]["message"]
     shop.node.comity("export", "--recipient", "rxco", "--confirm-erasures", 4, status=75)
     assert not list(OUT.glob("erase_*"))
     apply_advice(shop, list_problems(shop)["rxco (notice)"], "--yes", "--date", "2030-01-03")
@@ -260,6 +265,52 @@ def test_notice_with_a_fixed_name_repeats_the_people_of_the_file_that_it_replace
     assert pd.read_parquet(OUT / "erase.parquet").to_dict("list") == {"id": people[:2]}
 
 
+@pytest.mark.parametrize("remedy", ["next day", "put back", "rename"])
+def test_notice_never_replaces_one_whose_people_it_cannot_repeat(shop, remedy):
+    entry = build_erasure_entry("rxco", "members")
+    start(shop, entry=entry)
+    write_ids(PEOPLE[1:], ["M000"])
+    send(shop, 2)
+    write_ids(PEOPLE[2:], ["M001"])
+    assert send(shop, 2, status=75) == {"exports/members": "delivered", "erasures": "waiting"}
+    assert (read_notice(2), list(list_problems(shop))) == ({"id": ["M000"]}, ["rxco (notice)"])
+    assert [bool(look_up(shop, each)[0]["told_at"]) for each in PEOPLE[:2]] == [True, False]
+
+    if remedy == "next day":
+        send(shop, 3)
+        assert read_notice(3) == {"id": ["M001"]}
+    elif remedy == "put back":
+        write_ids(PEOPLE[2:], ["m000", "M001"])
+        send(shop, 2)
+        assert read_notice(2) == {"id": PEOPLE[:2]}
+    else:
+        publish(shop, entry.replace("erase_{date}", "erase_{timestamp}"), "--accept-loss")
+        send(shop, 2)
+        assert [read_sent_rows(each)["id"] for each in sorted(OUT.glob("erase_*"))] == [["M001"], ["M000"]]
+    assert list_problems(shop) == {}
+
+
+def test_notice_with_a_fixed_name_may_omit_a_person_who_has_rejoined(shop):
+    start(shop, entry=build_erasure_entry("rxco", "members").replace("erase_{date}", "erase"))
+    for day, erased in enumerate(["M000", "M001"], 2):
+        write_ids([each for each in PEOPLE if each != erased], [erased])
+        send(shop, day)
+        assert read_sent_rows(OUT / "erase.csv") == {"id": [erased]}
+
+
+@pytest.mark.parametrize("erased", [[], ["M001"]])
+def test_zip_file_never_replaces_one_whose_notice_it_cannot_repeat(shop, erased):
+    start(shop, entry=build_erasure_entry("rxco", "members", more='zip = "{date}.zip"'))
+    write_ids(PEOPLE[1:], ["M000"])
+    send(shop, 2)
+    sent = (OUT / "2030-01-02.zip").read_bytes()
+    write_ids(PEOPLE[2:], erased)
+    assert set(send(shop, 2, status=1).values()) == {"failed"}
+    assert (OUT / "2030-01-02.zip").read_bytes() == sent
+    write_ids(PEOPLE[2:], ["M000", *erased])
+    assert set(send(shop, 2).values()) == {"delivered"}
+
+
 def test_notice_has_its_feeds_layout_and_is_packed_encrypted_and_in_the_manifest(shop):
     with open_keyring() as keyring:
         key = keyring.create_key()
@@ -313,6 +364,7 @@ def test_change_to_the_list_is_confirmed_at_publishing_and_an_unreadable_list_st
     Path("crm.duckdb").unlink()
     assert send(shop, 3, status=1) == {"exports/members": "failed", "erasures": "failed"}
     assert not list(OUT.glob("*01-03*"))
+    assert "1 of 1 " in run_comity("export", "--all", "--home", shop.node.home, status=1).errors
 
 
 def test_node_refuses_a_notice_that_it_did_not_plan_or_that_goes_elsewhere(shop, monkeypatch):
