@@ -18,7 +18,7 @@ from comity.node.client.transfer_schemas import (
     SubjectRecipient,
     UnsearchedData,
 )
-from comity.node.messages.escaping import escape_inline, quote_for_shell, quote_if_needed
+from comity.node.messages.escaping import escape_inline, quote_if_needed
 
 FORMAT_HINT: Final = (
     "An ID matches only in the format that the source has, with any prefix, punctuation, and leading zeros."
@@ -70,17 +70,12 @@ def group_columns(recipient: SubjectRecipient) -> dict[str, list[str]]:
     return groups
 
 
-def describe_kind_choice(report: RecipientReport) -> str:
-    """Return the request to name a kind of ID, or an empty string if the search didn't need one."""
-    if report["id_kinds"] or not report["other_id_kinds"]:
-        return ""
-    options = " or ".join(f"`--id-kind {quote_for_shell(kind)}`" for kind in report["other_id_kinds"])
-    return (
-        f"This node has several kinds of ID, and the same value can identify different people. Add {options}."
-    )
+def is_unmatched(report: RecipientReport) -> bool:
+    """Check whether a search found the ID nowhere, so that its format may be wrong."""
+    return bool(report["versions_searched"]) and not report["recipients"] and not report["written_exports"]
 
 
-def print_recipient_report(out: Console, report: RecipientReport) -> None:
+def print_recipient_report(out: Console, report: RecipientReport, kind_choice: str) -> None:
     for recipient in report["recipients"]:
         out.print(*map(VerbatimText, _format_recipient(recipient)), "")
     for export in report["written_exports"]:
@@ -106,9 +101,9 @@ def print_recipient_report(out: Console, report: RecipientReport) -> None:
         f" {format_days(report['period_start'], report['period_end'])}, and found this person's rows at"
         f" {format_count(count, 'recipient')}. Data that left without Comity isn't covered."
     )
-    if choice := describe_kind_choice(report):
-        out.print(VerbatimText(choice))
-    elif report["versions_searched"] and not report["recipients"] and not report["written_exports"]:
+    if kind_choice:
+        out.print(kind_choice)
+    elif is_unmatched(report):
         out.print(FORMAT_HINT)
     if not report["is_complete"]:
         out.print(

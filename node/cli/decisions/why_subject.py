@@ -14,8 +14,9 @@ import typer
 
 from comity.libraries.data_subjects.subject_index import canonicalize_subject
 from comity.libraries.phrases import format_count
+from comity.node.cli.decisions.why_id_kinds import describe_kind_choice
 from comity.node.cli.decisions.why_letter import write_letter
-from comity.node.cli.decisions.why_recipient_output import describe_kind_choice, print_recipient_report
+from comity.node.cli.decisions.why_recipient_output import FORMAT_HINT, is_unmatched, print_recipient_report
 from comity.node.cli.decisions.why_recipients import find_recipients
 from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.formatting import format_asset_partition, format_time, shorten_id
@@ -64,6 +65,14 @@ class SubjectQuery:
     until: str
     is_letter: bool
 
+    def list_other_arguments(self) -> list[str]:
+        """Return the command-line arguments that repeat this query, apart from the ID and its kinds."""
+        arguments = [self.what] if self.what else []
+        for option, value in (("--since", self.since), ("--until", self.until)):
+            if value:
+                arguments += [option, value]
+        return [*arguments, "--letter"] if self.is_letter else arguments
+
 
 def show_subject_report(at: CommonOptions, query: SubjectQuery) -> None:
     """Print the automated decisions about a person, and the recipients of that person's rows.
@@ -99,7 +108,8 @@ def show_subject_report(at: CommonOptions, query: SubjectQuery) -> None:
         if not (transfers.routes or decisions["searched"] or decisions["unchecked"]):
             _require_indexed_asset(at, query.what, _list_coalitions(at, signing.home, transfers).values())
     recipients = find_recipients(client, signing.home, transfers, person, query.id_kinds, period)
-    if query.is_letter and (choice := describe_kind_choice(recipients)):
+    choice = describe_kind_choice(signing.home, transfers, recipients, query.list_other_arguments())
+    if query.is_letter and choice:
         raise ConfigError(choice)
 
     letter = write_letter(recipients) if query.is_letter else None
@@ -108,12 +118,14 @@ def show_subject_report(at: CommonOptions, query: SubjectQuery) -> None:
         print_json(report)
     elif letter:
         Console().print(*map(VerbatimText, letter))
+        if is_unmatched(recipients):
+            print_to_stderr(f"The ID wasn't found, so check it before you send the letter. {FORMAT_HINT}")
         if not recipients["is_complete"]:
             print_to_stderr(
                 "The letter is incomplete. To see what wasn't searched, run the command without --letter."
             )
     else:
-        _print_report(Console(), sections, recipients)
+        _print_report(Console(), sections, recipients, choice)
     if not recipients["is_complete"] or (decisions["unchecked"] and not letter):
         raise typer.Exit(NEGATIVE)
 
@@ -172,22 +184,26 @@ def _require_indexed_asset(at: CommonOptions, what: str, coalitions: Iterable[st
     )
 
 
-def _print_report(out: Console, sections: Mapping[str, SubjectReport], recipients: RecipientReport) -> None:
-    for label, section in sections.items():
+def _print_report(
+    out: Console, sections: Mapping[str, SubjectReport], recipients: RecipientReport, kind_choice: str
+) -> None:
+    indexed = {label: each for label, each in sections.items() if each["searched"] or each["unchecked"]}
+    for label, section in indexed.items():
         if label:
             out.print(f"== {label} ==")
         _print_subject_report(out, section)
-    out.print()
-    print_recipient_report(out, recipients)
+    if indexed:
+        out.print()
+    print_recipient_report(out, recipients, kind_choice)
+    if not indexed:
+        out.print(
+            "",
+            "None of your asset versions in this period is indexed for automated decisions. To index an asset, set"
+            " its comity/subject metadata to the name of the column that identifies people.",
+        )
 
 
 def _print_subject_report(out: Console, report: SubjectReport) -> None:
-    if not report["searched"] and not report["unchecked"]:
-        out.print(
-            "None of your asset versions in this period is indexed for automated decisions. To index an asset, set"
-            " its comity/subject metadata to the name of the column that identifies people."
-        )
-        return
     for decision in report["decisions"]:
         _print_subject_decision(out, decision)
     for skipped in report["unchecked"]:

@@ -11,6 +11,7 @@ import pandas as pd
 import pytest
 
 from comity.dagster_bridge import GovernedFilesIOManager
+from comity.node.cli.decisions.why_recipient_output import FORMAT_HINT
 from comity.node.client import NodeClient, NodeError
 from comity.node.client.transfer_client import fetch_transfers
 from comity.node.views import transfers
@@ -197,13 +198,44 @@ def test_lookup_must_name_one_of_several_kinds(shop):
     assert (unnamed["recipients"], unnamed["other_id_kinds"]) == ([], ["email", "id"])
 
     message = look_up(shop, "8", "--letter", status=2)["error"]["message"]
-    by_email, by_id = map(shlex.split, re.findall("`(.*?)`", message))
+    by_email, by_id = map(shlex.split, re.findall("`(--id-kind .*?)`", message))
+    assert "comity why" not in message
     report = look_up(shop, "8", "--letter", *by_id, status=1)
     assert list_found(report) == [("Rxco Inc.", "delivered", 1)]
     assert list_gaps(report) == [("delivery", "other_kind", True)]
     assert "Fitco" not in report["letter"]
     assert look_up(shop, "8", *by_id, *by_email)["is_complete"]
     assert "Zq1" not in look_up(shop, "8", "--id-kind", "Zq1", status=2)["error"]["message"]
+
+
+def test_suggested_command_has_all_kinds_whose_columns_have_the_same_name(shop):
+    filtered = f'{PERSONAL}\nwithout_listed = {{ id = "lists/opt_outs" }}'
+    rxco = build_entry("rxco", "members") + 'lists = { "lists/opt_outs" = { file = "out.csv", id = "id" } }\n'
+    Path("out.csv").write_text("id\nZq2\n")
+    write_people("Zq1", "Zq2")
+    start_project(shop, {"members": filtered, "visits": INDEXED}, rxco + build_entry("fitco", "visits"))
+    shop.node.comity("export", "--recipient", "rxco")
+    shop.node.comity("policy", "confirm-list", "lists/opt_outs", "--exempt", "exports/visits")
+    shop.node.comity("export", "--all")
+
+    message = look_up(shop, "Zq1", "--letter", "--since", "2020-01-01", status=2)["error"]["message"]
+    assert [each in message for each in ("exports/members", "exports/visits", "Zq1")] == [True, True, False]
+    (command,) = re.findall("`comity (why .*?)`", message)
+    assert "--since 2020-01-01" in command
+    report = shop.node.comity(*shlex.split(command.replace(" ID ", " Zq1 ")))
+    assert report["is_complete"]
+    assert all(name in report["letter"] for name in ("Rxco", "Fitco"))
+
+
+def test_answer_begins_with_recipients_and_format_hint_stays_out_of_the_letter(shop):
+    start_project(shop, {"members": INDEXED}, build_entry("rxco", "members"))
+    shop.node.comity("export", "--all")
+    command = ("why", "--home", shop.node.home, "--subject")
+    assert run_comity(*command, "8").output.startswith("Rxco Inc.")
+    assert not run_comity(*command, "8", "--letter").errors
+    unknown = run_comity(*command, "008", "--letter")
+    assert FORMAT_HINT in unknown.errors
+    assert FORMAT_HINT not in unknown.output
 
 
 def test_lost_index_restore_and_audit_mode_make_answer_incomplete(shop, monkeypatch):
