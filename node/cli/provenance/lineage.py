@@ -343,7 +343,7 @@ def export(
     """Export a bundle that anyone can use to verify an asset's lineage offline.
 
     The bundle contains every record that the asset depends on, and nothing else. The node fetches any missing
-    records from partners. Send the bundle and the coalition's roots file through separate channels. If the
+    records from partners. Send the bundle and the printed fingerprint through separate channels. If the
     asset has several partitions, specify one.
 
     A bundle proves how a version was created. It does not show whether the version later became invalidated,
@@ -353,6 +353,7 @@ def export(
     a JSON envelope. The `in-toto` format contains SLSA provenance statements, signed with the node's key, for
     the files that your organization wrote. The `prov` format is a W3C PROV graph in JSON-LD.
     """
+    from comity.attestation.bundles.roots import build_roots, compute_roots_fingerprint
     from comity.node.node_dir.private_files import WORLD_READABLE, write_file
     from comity.protocol.exchange.bundle import decode_bundle, list_requested_targets
 
@@ -384,14 +385,17 @@ def export(
         console.print(
             f"Wrote {out} for {value['target']}: {format_count(len(bundle.records), 'record')}, {len(data)} bytes."
         )
+        data_option = " --data FILE" if _is_for_table_file(bundle) else ""
+        fingerprint = compute_roots_fingerprint(build_roots(bundle.epochs, -1)).hex()
         console.print(
-            f"To verify it: comity verify {quote_for_shell(out)} --roots"
-            f" {quote_for_shell(signing.with_coalition(bundle.coalition).home.roots)}"
+            f"To verify it: comity verify {quote_for_shell(out)}{data_option} --fingerprint {fingerprint}"
         )
+        if data_option:
+            console.print("FILE is the exported file. To verify only the bundle, omit --data.")
+        console.print("Send the fingerprint through a different channel than the bundle.")
         console.print_details(
-            "Anyone with that roots file can verify the bundle, without a node.",
-            "If the policies change later, verify this bundle with the earlier roots: comity coalition"
-            f" roots --epoch {epoch}",
+            "Anyone with that fingerprint can verify the bundle, without a node.",
+            f"To get the roots file that has this fingerprint: comity coalition roots --epoch {epoch}",
         )
 
     print_output(value, at.as_json, print_result)
@@ -507,6 +511,23 @@ def link(
     show_lines(
         value, at.as_json, f"Linked {format_count(len(notes), 'version')} to the old coalition's lineage."
     )
+
+
+def _is_for_table_file(bundle: Bundle) -> bool:
+    """Check whether a bundle is for one committed table, whose file `comity verify --data` can check."""
+    from comity.node.cli.provenance.verify_data import explain_missing_file_digest
+    from comity.protocol.bodies.execution import MaterializationRecord
+    from comity.protocol.exchange.bundle import list_requested_targets
+    from comity.protocol.serialization.body_decoding import decode_body
+
+    requested = list_requested_targets(bundle)
+    targets = [record for record in bundle.records if record.id in requested]
+    if len(targets) != 1 or targets[0].header.outcome != "promoted":
+        return False
+    body = decode_body(targets[0])
+    if not isinstance(body, MaterializationRecord):
+        return False
+    return bool(body.content.columns) and not explain_missing_file_digest(body.content)
 
 
 def _describe_bundle_target(bundle: Bundle) -> str:

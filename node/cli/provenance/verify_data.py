@@ -129,14 +129,19 @@ def _describe_file(content: Content) -> str:
     )
 
 
-def _require_file_digest(content: Content) -> None:
+def explain_missing_file_digest(content: Content) -> str:
+    """Return why no file can be compared with a version, or an empty string if one can."""
     if content.salted:
-        reason = "its digest is salted, as it is for sealed data and for results that need approval"
-    elif content.bound_by == "nothing":
-        reason = "its record has no digest"
-    elif content.bound_by is not None or content.media_type == "application/vnd.comity.folder.v1":
-        reason = "its digest is that of a table, a value, or a directory, not of a file"
-    else:
+        return "its digest is salted, as it is for sealed data and for results that need approval"
+    if content.bound_by == "nothing":
+        return "its record has no digest"
+    if content.bound_by is not None or content.media_type == "application/vnd.comity.folder.v1":
+        return "its digest is that of a table, a value, or a directory, not of a file"
+    return ""
+
+
+def _require_file_digest(content: Content) -> None:
+    if not (reason := explain_missing_file_digest(content)):
         return
     raise RequestRefusedError(
         "data_not_comparable",

@@ -284,7 +284,12 @@ def _require_valid_selection(options: ExportOptions, recipients: list[str], *, i
 
 def _require_only_job_options(options: ExportOptions, bundle: Path | None) -> None:
     """Refuse the options that a recipient's entry specifies, so that a command line can't override a reviewed feed."""
-    if bundle is not None or options.has_feed_settings:
+    if bundle is not None:
+        raise ConfigError(
+            "--bundle describes one file, so it can't be used with --recipient or --all. Remove it, and after the"
+            " delivery, run `comity lineage export EXPORT --out FILE` for each file that a recipient wants to verify."
+        )
+    if options.has_feed_settings:
         raise ConfigError(
             f"With --recipient or --all, each feed's settings come from comity/{RECIPIENTS_FILE}. Remove ASSET and all"
             " options except --date, --sequence, --missing, --max-shrink, --confirm-erasures, --dry-run, --yes, --wait,"

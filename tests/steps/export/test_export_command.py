@@ -56,6 +56,18 @@ def test_only_the_file_is_delivered_and_the_printed_command_verifies_it(shop, na
         assert gzip.decompress(file.read_bytes()).startswith(b"id,region")
 
 
+def test_refusal_of_a_bundle_for_feeds_leads_to_a_command_that_the_recipient_can_run(shop):
+    shop.start()
+    shop.export(to="vendor.csv")
+    message = shop.node.comity("export", "--all", "--bundle", "b", status=2)["error"]["message"]
+    command = message.split("`")[1].replace("EXPORT", "exports/vendor").replace("FILE", "b")
+    output = shop.node.run_for_output(*shlex.split(command)[1:])
+    verify = output.partition("To verify it: comity ")[2].splitlines()[0]
+    assert "--roots" not in verify
+    result = run_comity(*shlex.split(verify.replace("FILE", "vendor.csv")), "--json").json
+    assert "sha256" in result["data"]["checked"]
+
+
 @pytest.mark.parametrize("is_closed", [True, False])
 @pytest.mark.parametrize("asset", ["exports/new", "exprots/vendor"])
 def test_first_run_reports_the_columns_for_the_review_under_any_policy(shop, asset, is_closed):
