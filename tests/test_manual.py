@@ -24,7 +24,9 @@ NAVIGATION = (ROOT / "mkdocs.yml").read_text(encoding="utf-8")
 def has_anchor(page: str, anchor: str) -> bool:
     """Return whether a page of the manual has a heading or an `<a id>` with this anchor."""
     text = (DOCS / page).read_text(encoding="utf-8")
-    return f'<a id="{anchor}"></a>' in text or f"#-{anchor}\n" in text.lower().replace(" ", "-")
+    return f'<a id="{anchor}"></a>' in text or f"#-{anchor}\n" in text.lower().replace(" ", "-").replace(
+        "?", ""
+    )
 
 
 @pytest.mark.slow
