@@ -36,6 +36,8 @@ from comity.node.derived_state.model_lineage import find_model_lineage, save_mod
 from comity.node.derived_state.record_gaps import list_overwritten_assets
 from comity.node.derived_state.relations import RelationIndex
 from comity.node.derived_state.replaced_versions import describe_latest_record
+from comity.node.derived_state.unrecorded_builds import describe_unrecorded_builds, has_unfinished_build
+from comity.node.derived_state.versions import list_latest_versions
 from comity.node.intents.deciding.adoption_plans import AdoptionPlanner
 from comity.node.intents.drafting.credentials_and_tickets import predict_environment
 from comity.node.intents.execution.input_evidence import list_input_assets
@@ -84,6 +86,11 @@ async def list_latest_records(at: NodeContextParam, body: LatestRecordsRequest) 
         record = describe_latest_record(
             at.core, asset, name.partition, realm, with_refusals=body.with_refusals
         )
+        if record.digest and not name.partition:
+            versions = list_latest_versions(at.core, asset, name.partition, realm)
+            record = replace(
+                record, has_unfinished_build=any(has_unfinished_build(*each) for each in versions)
+            )
         return replace(record, is_stored_list=True) if asset in lists and not record.excluded else record
 
     records = await run_generator_incrementally(at.service, _map_incrementally(describe, body.partitions))
@@ -128,6 +135,18 @@ async def find_relations(at: NodeContextParam, body: RelationsRequest) -> Respon
         response = await at.service.call(index.add_project_history, response)
         response.overwritten.extend(
             await at.service.call(list_overwritten_assets, at.core, body.defined, realm)
+        )
+    if body.retaining:
+        _require_request_size(body.retaining)
+        await at.authorize_request(intent := parse_hex_id(body.intent, "intent"))
+
+        def add_unrecorded_builds(name: str) -> None:
+            if builds := describe_unrecorded_builds(at.core, intent, resolve_asset_id(at.core, name)):
+                recorded = index.describe_input(PartitionName(name), with_permits=False)
+                response.unrecorded[name] = replace(builds, recorded=recorded)
+
+        await run_generator_incrementally(
+            at.service, _map_incrementally(add_unrecorded_builds, body.retaining)
         )
     targets = at.dependencies.config.production_targets
     if realm == PRODUCTION:

@@ -53,6 +53,8 @@ class LatestRecord:
     """Whether its permit excluded any columns, which may then remain in a database table as empty placeholders."""
     is_stored_list: bool = False
     """Whether a rule filters with the asset, unless `comity export --list`, which stores nothing, last recorded it."""
+    has_unfinished_build: bool = False
+    """Whether dbt built and hashed the version, and a later build has started without recording a result."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -36,6 +36,8 @@ class RelationsRequest:
     """Whether to fill in the `gaps` of each input."""
     defined: list[str] = field(default_factory=list[str])
     """The project's models, for `roles` in the response."""
+    retaining: list[str] = field(default_factory=list[str])
+    """The outputs of `intent` that may retain rows, for `unrecorded` in the response."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,6 +138,18 @@ class InputRelation:
 
 
 @dataclass(frozen=True, slots=True)
+class UnrecordedBuilds:
+    """The builds of a table that started after its latest record, and may have stored rows without one."""
+
+    keys_by_class: dict[str, list[str]]
+    """The hex keys of the columns that had each class in those builds' permits. An empty key matches every column."""
+    has_other_code: bool
+    """Whether any of those builds may have run other code than the requesting step."""
+    recorded: InputRelation | None = None
+    """The latest version, unless the table is partitioned or has none."""
+
+
+@dataclass(frozen=True, slots=True)
 class RelationsResponse:
     """The node's local state about dbt relations. None of it is signed or sent to other members."""
 
@@ -167,3 +181,5 @@ class RelationsResponse:
     """If the request has `defined` assets, the `untraced_keys` of the builds that have any, by dbt's unique ID."""
     overwritten: list[str] = field(default_factory=list[str])
     """The `defined` assets whose latest build was stored but not recorded."""
+    unrecorded: dict[str, UnrecordedBuilds] = field(default_factory=dict[str, UnrecordedBuilds])
+    """Those of the request's `retaining` assets that have earlier builds without a record."""

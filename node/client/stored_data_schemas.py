@@ -202,6 +202,16 @@ INSPECTION_LABELS: Final[dict[InspectionStatus, str]] = {
 }
 """How each status is displayed, from best to worst. An asset has the worst status of its partitions."""
 FAILED_INSPECTIONS: Final[frozenset[InspectionStatus]] = frozenset({"unreadable", "changed", "violates"})
+UNFINISHED_BUILD_REASON: Final = (
+    "A governed dbt build started after that record, and may have stored these rows without recording them."
+)
+
+
+def get_inspection_label(status: InspectionStatus, reason: str) -> str:
+    """Return how a result is displayed, without blaming another program for what a governed build may have done."""
+    if status == "changed" and UNFINISHED_BUILD_REASON in reason:
+        return "changed after an unfinished build"
+    return INSPECTION_LABELS[status]
 
 
 def explain_pending_list(name: str) -> tuple[str, str]:

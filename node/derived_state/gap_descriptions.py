@@ -8,6 +8,7 @@ from comity.node.client.stored_data_schemas import GapKind, RecordGap
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import format_local_asset_name
 from comity.node.derived_state.audit_mode_outcomes import decode_audit_mode_outcome
+from comity.node.derived_state.unfinished_starts import was_rewrite_blocked
 from comity.node.derived_state.versions import Version, is_adopted, is_sent_by_export
 from comity.node.messages.escaping import quote_for_shell
 
@@ -43,6 +44,15 @@ def describe_view_gap(core: CoalitionCore, view: Version, source: str, change: G
         first = f"Materialize {other} first, or adopt it if it is external."
     advice = f"Materialize {name} again, and select any intermediate views in the same run. {first}"
     return RecordGap("view_source", source, message, advice)
+
+
+def _explain_unfinished_start(core: CoalitionCore, version: Version, label: str) -> tuple[str, str]:
+    """Return the gap's message and advice."""
+    if was_rewrite_blocked(core, version):
+        message = f"Comity stopped a later attempt to write {label}, so that attempt has no record."
+        return message, f"Resolve the cause in that run's log, and materialize {label} again."
+    message = f"A step started to write {label} after its latest record, and has recorded no result."
+    return message, f"If that step is no longer running, materialize {label} again."
 
 
 def describe_gap(core: CoalitionCore, version: Version, kind: GapReason) -> RecordGap:
@@ -86,8 +96,7 @@ def describe_gap(core: CoalitionCore, version: Version, kind: GapReason) -> Reco
         advice = f"Materialize {label} again. If the stored data is right, run `comity adopt {quote_for_shell(name)}`."
         kind = "hash_mismatch"
     elif kind == "unfinished_start":
-        message = f"A step started to write {label} after its latest record, and has recorded no result."
-        advice = f"If that step is no longer running, materialize {label} again."
+        message, advice = _explain_unfinished_start(core, version, label)
     else:
         message = (
             f"The node was restored after the latest record of {label}, so it may have lost a later one."

@@ -16,7 +16,7 @@ from weakref import WeakKeyDictionary
 import msgspec
 
 from comity.node.client.stored_data_responses import AssetInspection, InspectionEntry
-from comity.node.client.stored_data_schemas import FAILED_INSPECTIONS, INSPECTION_LABELS, InspectionStatus
+from comity.node.client.stored_data_schemas import FAILED_INSPECTIONS, InspectionStatus, get_inspection_label
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.automation_credentials import get_default_environment
 from comity.node.derived_state.export_entries import is_retired
@@ -155,7 +155,7 @@ def _convert_row(row: InspectionRow) -> InspectionEntry:
     status = STATUSES_BY_RANK[row.rank]
     return {
         "status": status,
-        "label": INSPECTION_LABELS[status],
+        "label": get_inspection_label(status, details.reason),
         "partition": row.partition,
         "at": row.at,
         "reason": details.reason,

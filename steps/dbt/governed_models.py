@@ -75,6 +75,11 @@ from comity.steps.dbt.self_test import SelfTest
 from comity.steps.dbt.source_files import SourceFileCheck
 from comity.steps.dbt.stored_failures import find_failure_tables
 from comity.steps.dbt.undeclared_exports import UndeclaredExports
+from comity.steps.dbt.unrecorded_rows import (
+    describe_retained_classes,
+    may_retain_unrecorded_rows,
+    require_unrecorded_classes,
+)
 from comity.steps.dbt.untraced_values import UntracedValues, annotate_copies, describe_copies
 from comity.steps.enforcement.export_checks import require_allowlist
 from comity.steps.engines.postgresql_statistics import clear_statistics
@@ -114,6 +119,7 @@ class _ModelState:
     warnings: list[str] = field(default_factory=list[str])
     failure_tables: list[str] = field(default_factory=list[str])
     has_checked_existing_rows: bool = False
+    has_checked_unrecorded_rows: bool = False
     revision: int = 0
     has_started: bool = False
     follow_ups: int = 0
@@ -280,6 +286,8 @@ class PermitEnforcer:
             permitted = self._plan.models.get(model.id)
             revision = self._plan.revision
         if problem:
+            if advice := self._explain_retained_classes(model, problem):
+                problem = replace(problem, message=f"{advice} {problem.message}")
             self._report_problem(model.id, problem)
             notes = [_PRE_HOOKS_NOTE] if model.has_run_pre_hooks else []
             notes += filter(None, [self._untraced.drop_exposed_view(model, problem)])
@@ -301,6 +309,7 @@ class PermitEnforcer:
             self._check_settings(model, permitted)
             self._require_no_outdated_rows(permitted)
             stored_query.require_recorded_query()
+            self._check_unrecorded_rows(model, permitted)
             if model.has_pre_hooks:
                 self._check_before_pre_hooks(model, permitted)
             self._restrict_query(model, permitted)
@@ -357,6 +366,24 @@ class PermitEnforcer:
         for model_id, source in self._plan.models.items():
             if source.asset in refusals and self._keeps_older_rows.get(model_id):
                 raise UnwritableError(CodedReason("input_without_lineage", message=refusals[source.asset]))
+
+    def _check_unrecorded_rows(self, model: DbtModel, permitted: PermittedOutput) -> None:
+        """Account for the rows that earlier builds may have stored without a record, once for all batches."""
+        state = self._states[model.id]
+        builds = self._plan.relations.unrecorded.get(self._plan.names.get(model.id, ""))
+        if builds is None or state.has_checked_unrecorded_rows:
+            return
+        if may_retain_unrecorded_rows(model, builds):
+            if builds.has_other_code:
+                self._untraced.mark_overwritten(model)
+            try:
+                require_unrecorded_classes(model, permitted, builds)
+            except UndeclaredSourcesError as exc:
+                # The model is stopped unless the follow-up decision grants these classes.
+                state.has_checked_unrecorded_rows = True
+                state.warnings.append(f"{permitted.asset}: {exc.cause.message}")
+                raise
+        state.has_checked_unrecorded_rows = True
 
     def _check_settings(self, model: DbtModel, permitted: PermittedOutput) -> None:
         """Run the checks that need neither the model's query nor its rows."""
@@ -579,7 +606,7 @@ class PermitEnforcer:
         outdated = [name for name in self._tracer.outdated.get(model.id, ()) if name in content.columns]
         # A follow-up decision has replaced the remembered lineage.
         if outdated and not state.follow_ups:
-            keeps_rows = model.is_incremental_or_snapshot
+            keeps_rows = model.is_incremental_or_snapshot and model.kind != "snapshot"
             state.outdated = describe_outdated_classes(permitted.asset, outdated, keeps_rows=keeps_rows)
             state.warnings.append(state.outdated)
         if model.has_kept_rows is not None:
@@ -690,10 +717,16 @@ class PermitEnforcer:
         ancestors = find_dbt_ancestors(self._graph, model.parents) if withheld else ()
         return {column for name in ancestors for column in withheld.get(name, ())}
 
+    def _explain_retained_classes(self, model: DbtModel, cause: CodedReason) -> str:
+        if cause.code != "personal_kept":
+            return ""
+        return describe_retained_classes(self._graph, find_dbt_ancestors(self._graph, [model.id]))
+
     def _record_refusal(self, model: DbtModel, cause: CodedReason, *more: str) -> Exception:
         asset = self._plan.models[model.id].asset
         ancestors = find_dbt_ancestors(self._graph, model.parents) if cause.code == "personal_kept" else ()
-        notes = (self._states[name].outdated for name in sorted(ancestors) if name in self._states)
+        notes = [self._states[name].outdated for name in sorted(ancestors) if name in self._states]
+        notes.append(self._explain_retained_classes(model, cause))
         message = " ".join(
             [f"{asset}:", *filter(None, notes), as_sentence(cause.message), *filter(None, more)]
         )

@@ -170,7 +170,7 @@ def _format_class_remedy(data_class: str) -> str:
 
 
 def describe_outdated_classes(asset: str, columns: Sequence[str], *, keeps_rows: bool) -> str:
-    remedy = "Build it with --full-refresh" if keeps_rows else "Build again"
+    remedy = "Build it once with `full_refresh=true` in its config" if keeps_rows else "Build again"
     return (
         f"{AssetName.from_id(asset).path} no longer derives {format_truncated_list(columns)} from classified"
         f" columns, but this build kept the classes from the previous one. {remedy} to correct that, before"

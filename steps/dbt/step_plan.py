@@ -119,7 +119,14 @@ class StepPlan:
         `defined` has the unique ID of each of the project's models, keyed by asset name.
         """
         read = self._list_read_models(step.request, defined)
-        request = RelationsRequest(list(self.ids), read, defined=list(defined), with_gaps=True)
+        retaining = self.ids.keys() & {spec.asset for spec in step.request.outputs if spec.keeps_rows}
+        request = RelationsRequest(
+            list(self.ids),
+            read,
+            defined=list(defined),
+            with_gaps=True,
+            retaining=sorted(retaining) if step.has_permit else [],
+        )
         self._set_relations(fetch_step_relations(step, request), defined)
         self.plan = replace(
             self.plan,

@@ -81,6 +81,10 @@ class UntracedValues:
     def has_untraced_values(self, model: DbtModel) -> bool:
         return bool(self._find_readable(model))
 
+    def mark_overwritten(self, model: DbtModel) -> None:
+        """Have a model compared after its build, because it may retain rows from code that no record describes."""
+        self._overwritten.add(model.id)
+
     def _may_keep_unrecorded_rows(self, model: DbtModel) -> bool:
         return model.id in self._overwritten and model.materialized not in ("table", "view", "seed")
 

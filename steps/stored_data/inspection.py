@@ -17,6 +17,7 @@ from comity.node.client.problems import format_truncated_list
 from comity.node.client.stored_data_schemas import (
     FAILED_INSPECTIONS,
     INSPECTION_LABELS,
+    UNFINISHED_BUILD_REASON,
     InspectionStatus,
     PartitionName,
 )
@@ -306,7 +307,10 @@ def _compare_with_record(selected: SelectedPartition, *, is_hook_write: bool) ->
             )
         if stored.is_compacted(record):
             return "changed", "The table was compacted. Its rows are unchanged, but it must be adopted again."
-        return "changed", f"The content hash differs from its record. {difference}".strip()
+        cause = UNFINISHED_BUILD_REASON if record.has_unfinished_build else ""
+        return "changed", " ".join(
+            filter(None, ["The content hash differs from its record.", cause, difference])
+        )
     if not (stored.columns and record.columns):
         return "unreadable", "Neither a content hash nor a list of columns can be compared with its record."
     return ("changed", difference) if difference else ("columns_match", "")

@@ -22,7 +22,11 @@ from comity.node.cli.terminal.errors import NEGATIVE
 from comity.node.cli.terminal.options import CommonOptions, declare_flag
 from comity.node.cli.terminal.output import Console, print_output, print_table
 from comity.node.client.problems import format_truncated_list
-from comity.node.client.stored_data_schemas import FAILED_INSPECTIONS, INSPECTION_LABELS
+from comity.node.client.stored_data_schemas import (
+    FAILED_INSPECTIONS,
+    UNFINISHED_BUILD_REASON,
+    get_inspection_label,
+)
 from comity.node.messages.escaping import escape_inline, quote_for_shell
 
 if TYPE_CHECKING:
@@ -102,7 +106,8 @@ def _print_inspection_report(out: Console, report: InspectionReport, options: st
         (
             escape_inline(entry["asset"]),
             entry["partitions"],
-            INSPECTION_LABELS[entry["status"]] + ("" if entry["current_status"] else " (leftover)"),
+            get_inspection_label(entry["status"], entry["reason"])
+            + ("" if entry["current_status"] else " (leftover)"),
             _format_details(entry),
         )
         for entry in report["assets"]
@@ -132,7 +137,13 @@ def _print_inspection_report(out: Console, report: InspectionReport, options: st
         )
     if "unreadable" in statuses:
         out.print(f"If an asset's data is missing or damaged, restore it, or {rebuild}.")
-    if changed := [entry["asset"] for entry in report["assets"] if entry["current_status"] == "changed"]:
+    reasons = {
+        entry["asset"]: entry["reason"] for entry in report["assets"] if entry["current_status"] == "changed"
+    }
+    changed = [asset for asset, reason in reasons.items() if UNFINISHED_BUILD_REASON not in reason]
+    if len(changed) < len(reasons):
+        out.print(f"If an asset changed after an unfinished build, {rebuild}. It can't be adopted.")
+    if changed:
         out.print(
             f"If an asset has changed, {rebuild}. If the change was intended, end any audit mode and record it with:"
         )

@@ -33,6 +33,7 @@ from comity.node.derived_state.record_gaps import (
 )
 from comity.node.derived_state.replaced_versions import ReplacedVersion, find_partner_writer
 from comity.node.derived_state.source_lookup import remember_unrecorded_table
+from comity.node.derived_state.unrecorded_builds import has_unfinished_build
 from comity.node.derived_state.versions import find_original_version, is_adopted
 from comity.node.node_dir.node_directory import NodeDirectory
 
@@ -323,6 +324,7 @@ def _explain_lost_protection(
         if gap.kind in ("lost_write", "view_source"):
             return f"{gap.message} {gap.advice}"
         is_suspect = gap.kind == "audit_mode" or (gap.kind == "restore" and replaced.is_hashed)
+        is_suspect |= gap.kind == "unfinished_start" and has_unfinished_build(core, record)
         if is_suspect and (replaced.is_derived or (is_written and not candidate.is_readable) or is_view):
             return f"{gap.message} It may contain data that its record doesn't account for. {_REBUILD}"
     if is_view and replaced.is_hashed:

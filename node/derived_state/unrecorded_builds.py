@@ -1,0 +1,92 @@
+"""Finds the column classes of the builds that started after a table's latest record, and have no record themselves.
+
+dbt writes in place, so such a build may have stored rows that the next version retains. Its permit has their classes.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+
+from comity.attestation.evaluation.claims import PermittedGroup, list_permitted_groups
+from comity.attestation.evaluation.evaluation_context import Governance
+from comity.attestation.evaluation.inherited_classes import ALL_COLUMNS_KEY, unpack_column_classes
+from comity.node.client.relation_schemas import UnrecordedBuilds
+from comity.node.core.core import CoalitionCore
+from comity.node.core.crossings import list_linked_intents
+from comity.node.core.heads import list_effective_heads
+from comity.node.derived_state.relations import find_version_relation
+from comity.node.derived_state.unfinished_starts import (
+    get_intent_time,
+    has_unfinished_start,
+    list_unfinished_starts,
+)
+from comity.node.derived_state.versions import Version
+from comity.protocol.bodies.execution import Intent, MaterializationRecord, Permit
+from comity.protocol.decision_inputs.column_classes import compute_column_key, get_withheld_classes
+from comity.protocol.serialization.verified import VerifiedRecord
+
+
+def has_unfinished_build(core: CoalitionCore, version: Version) -> bool:
+    """Check whether dbt built a version, and a later build may have changed its table without a record."""
+    return find_version_relation(core, version) is not None and has_unfinished_start(core, version, b"")
+
+
+def describe_unrecorded_builds(core: CoalitionCore, intent_id: bytes, asset: str) -> UnrecordedBuilds | None:
+    """Describe the earlier builds of a step's output that have no record, or return `None` if there are none."""
+    keys_by_class = defaultdict[str, set[str]](set)
+    has_builds = False
+    has_other_code = False
+    for coalition, linked in list_linked_intents(core, intent_id):
+        intent = coalition.record_set.get(linked, Intent)
+        governance = coalition.record_set.get_governance()
+        if intent is None or governance is None:
+            continue
+        sources = {group.source for group in intent.body.classes if group.asset == asset}
+        for build in _iter_unrecorded_builds(coalition, intent, asset) if sources else ():
+            has_builds = True
+            has_other_code |= build.group.source is None or build.group.source not in sources
+            for name, keys in _iter_stored_classes(governance, build):
+                keys_by_class[name].update(key.hex() for key in keys)
+    if not has_builds:
+        return None
+    return UnrecordedBuilds({name: sorted(keys) for name, keys in keys_by_class.items()}, has_other_code)
+
+
+def _iter_unrecorded_builds(
+    core: CoalitionCore, own: VerifiedRecord[Intent], asset: str
+) -> Iterator[PermittedGroup]:
+    """Yield the permitted output of each unfinished start, in any partition, because all of them share one table."""
+    realm = own.header.realm
+    heads = list_effective_heads(core, asset, None, realm)
+    generations = {head.partition: head.generation for head in heads}
+    # The newest version has already accounted for the builds before it.
+    versions = core.record_set.get_all([head.actuation for head in heads], MaterializationRecord)
+    newest = max(versions, key=lambda version: version.header.at, default=None)
+    since = get_intent_time(core, newest) if newest is not None else 0
+    later = core.store.find_intent_ids(
+        core.coalition, asset=asset, member=core.identity.member, since=since, limit=-1
+    )
+    for intent in core.record_set.get_all(set(later) - {own.id}, Intent):
+        if intent.header.realm != realm:
+            continue
+        partitions = set[str]()
+        for group in (group for group in intent.body.classes if group.asset == asset):
+            newer = (item for item in group.items if item.generation > generations.get(item.partition, 0))
+            partitions.update(item.partition for item in newer)
+        starts = list_unfinished_starts(core, intent, asset, partitions, with_discarded=True)
+        for permit in core.record_set.get_all({start.body.permit for start in starts}, Permit):
+            permitted = list_permitted_groups(intent.body, permit.body.claims)
+            yield from (each for each in permitted if each.group.asset == asset)
+
+
+def _iter_stored_classes(governance: Governance, build: PermittedGroup) -> Iterator[tuple[str, set[bytes]]]:
+    """Yield each class with the keys of its columns, except for the columns that the build had to withhold."""
+    withheld = get_withheld_classes(build.claim.obligations)
+    allowed = set(map(compute_column_key, build.list_allowed_columns()))
+    for (name, _), keys in unpack_column_classes(governance, build.claim.state.column_classes).items():
+        if build.group.may_have_undeclared_columns():
+            if name not in withheld:
+                yield name, keys
+        else:
+            yield name, allowed if ALL_COLUMNS_KEY in keys else allowed & keys

@@ -1,0 +1,71 @@
+"""Gives a dbt model the classes of the rows that it retains from a build without a record.
+
+A build can store rows and then fail or be killed. If its SQL is reverted, nothing in the project shows what those rows
+contain, so the next version takes the classes from that build's permit. It also explains how to remove such a class.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from comity.libraries.sql_tracing.dbt_manifest import may_retain_older_rows
+from comity.libraries.sql_tracing.dbt_support import STANDARD_MATERIALIZATIONS
+from comity.node.client import CodedReason, ColumnAnnotationSpec, PermittedOutput
+from comity.node.client.problems import format_truncated_list
+from comity.node.client.relation_schemas import UnrecordedBuilds
+from comity.steps.dbt.built_relation import open_relation
+from comity.steps.dbt.lost_classes import UndeclaredSourcesError
+from comity.steps.dbt.model import DbtModel
+from comity.steps.dbt.record_comparison import compare_with_record
+from comity.steps.engines.lost_classes import compute_matching_hex_keys, split_column_keys
+
+
+def may_retain_unrecorded_rows(model: DbtModel, builds: UnrecordedBuilds) -> bool:
+    """Check whether a build may keep rows of its table, unless a hash shows that all of them are recorded."""
+    # A custom materialization may ignore `--full-refresh`.
+    is_custom = model.materialized not in STANDARD_MATERIALIZATIONS
+    if not (is_custom or model.reads_itself or model.may_add_to_existing_table()):
+        return False
+    relation = model.get_relation()
+    if relation is None or relation.type == "view":
+        return False
+    return compare_with_record(model, builds.recorded) != "same"
+
+
+def require_unrecorded_classes(model: DbtModel, permitted: PermittedOutput, builds: UnrecordedBuilds) -> None:
+    """Raise `UndeclaredSourcesError` if an existing column had a class in those builds that its permit lacks."""
+    declared = {entry.column_class: split_column_keys(entry.made) for entry in permitted.classed}
+    missing = {name: set(keys) - declared.get(name, set()) for name, keys in builds.keys_by_class.items()}
+    if not any(missing.values()):
+        return
+    with model.read_committed_state():
+        names = list(open_relation(model).names)
+    columns = list[ColumnAnnotationSpec]()
+    for column in names:
+        own_keys = {"", *compute_matching_hex_keys(column)}
+        if classes := sorted(name for name, keys in missing.items() if keys & own_keys):
+            columns.append(ColumnAnnotationSpec(column, classes))
+    if columns:
+        listed = format_truncated_list([f"`{note.name}` ({', '.join(note.classes)})" for note in columns])
+        message = (
+            "The table may have rows from an earlier build that has no record, so these columns need the classes"
+            f" that they had in that build: {listed}."
+        )
+        raise UndeclaredSourcesError(CodedReason("columns_undeclared", message=message), columns)
+
+
+def describe_retained_classes(graph: Mapping[str, Any], models: Iterable[str]) -> str:
+    """Explain how to clear a class that only the older rows of incremental models have, if there are such models."""
+    names = list[str]()
+    for key in sorted(models):
+        node = graph.get("nodes", {}).get(key)
+        if node and node["config"].get("materialized") == "incremental" and may_retain_older_rows(graph, key):
+            names.append(node["name"])
+    if not names:
+        return ""
+    return (
+        "An incremental model's columns keep the classes of its older rows. If the personal data came from SQL that"
+        f" you have since corrected, build that model ({format_truncated_list(names)}) once with `full_refresh=true`"
+        " in its config, and then the models downstream of it. The `--full-refresh` flag doesn't clear a class."
+    )

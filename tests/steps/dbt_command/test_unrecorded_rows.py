@@ -1,0 +1,159 @@
+"""Tests the builds that retain rows which an earlier build stored without a record."""
+
+import shutil
+from uuid import uuid4
+
+import pytest
+
+from comity.node.client.column_schemas import ColumnClassesRequest
+from comity.node.client.stored_data_schemas import INSPECTION_LABELS, get_inspection_label
+from dbt_locations import build_dbt_definitions
+from dbt_processes import DBT, run_dbt
+from dbt_shop import select
+from study_coalitions import build_policy_toml
+
+pytestmark = pytest.mark.slow
+
+ENTRIES = {
+    "*/feed": 'outgoing\nkeep = ["id", "area"]',
+    "*/customers": 'internal\ncolumn_classes = { personal = ["email"] }',
+    "*/**": "internal",
+}
+LEAK = "region || left(email, 3)"
+AFTER_COMMIT = "{{ config(post_hook=after_commit('analyze missing')) }}"
+# This commits the rows in a way that only a hash reveals, as a killed build does.
+UNSEEN_COMMIT = "{{ config(post_hook=['commit', 'analyze missing']) }}"
+ROLLBACK = "{{ config(post_hook='analyze missing') }}"
+
+
+@pytest.fixture
+def project(shop):
+    shop.start(policy=build_policy_toml(ENTRIES))
+    (shop.folder / "models/repeat_buyers.sql").unlink()
+    (shop.folder / "models/schema.yml").unlink()
+    shop.write(feed=select("history", materialized="table"))
+    return shop
+
+
+def write_history(shop, area="region", config=""):
+    query = f"select id, {area} as area from {{{{ ref('customers') }}}}"
+    shop.write(history="{{ config(materialized='incremental') }} " + f"{config} {query}")
+
+
+def write_snapshot(shop, area="region", config=""):
+    settings = "{{ config(unique_key='id', strategy='check', check_cols='all', target_schema='main') }}"
+    query = f"select id, {area} as area from {{{{ ref('customers') }}}}"
+    shop.write(
+        "snapshots", history=f"{{% snapshot history %}} {settings} {config} {query} {{% endsnapshot %}}"
+    )
+
+
+def build(shop, runner):
+    if runner == "command":
+        return shop.build(runner)
+    run_dbt([DBT, "parse", "--quiet"], shop.folder).check_returncode()
+    # dagster-dbt caches a manifest by its path, which would hide the edits.
+    manifest = shop.folder / "target/manifest.json"
+    copy = shutil.copy(manifest, manifest.with_stem(uuid4().hex))
+    return shop.govern(build_dbt_definitions(copy, "build")).execute_in_process(raise_on_error=False).success
+
+
+def is_area_personal(shop):
+    classes = shop.node.bridge.find_column_classes(ColumnClassesRequest("history", ["area"])).classes
+    return "personal" in classes.get("area", ())
+
+
+@pytest.mark.parametrize(("runner", "failure"), [("command", AFTER_COMMIT), ("dagster", UNSEEN_COMMIT)])
+def test_retained_rows_keep_the_classes_of_a_build_without_a_record(project, runner, failure):
+    write_history(project)
+    assert build(project, runner)
+    exported = project.query("from feed")
+    write_history(project, LEAK, failure)
+    assert not build(project, runner)
+    write_history(project)
+
+    assert not build(project, runner)
+
+    assert is_area_personal(project)
+    assert project.query("from feed") == exported
+    message = project.read_messages()
+    assert message.index("full_refresh=true") < message.index("keep_personal")
+    write_history(project, config="{{ config(full_refresh=true) }}")
+    assert build(project, runner)
+    assert project.query("from feed") == exported
+
+
+def test_snapshot_keeps_the_classes_of_a_first_build_without_a_record(project):
+    write_snapshot(project, LEAK, UNSEEN_COMMIT)
+    project.dbt("build").expect(1, history="error")
+    write_snapshot(project)
+
+    output = project.dbt("build").expect(1, history="success", feed="error").output
+
+    assert is_area_personal(project)
+    assert "full-refresh" not in output
+    assert "full_refresh" not in output
+
+
+def test_rows_that_are_rolled_back_or_replaced_leave_no_class(project):
+    write_history(project)
+    project.dbt("build").expect(0)
+    for failure, options in ((ROLLBACK, ()), (AFTER_COMMIT, ("--full-refresh",))):
+        write_history(project, LEAK, failure)
+        project.dbt("build").expect(1, history="error")
+        write_history(project)
+
+        project.dbt("build", *options).expect(0, feed="success")
+
+
+def test_retry_of_a_build_that_stored_harmless_rows_needs_no_full_refresh(project):
+    write_history(project, config=AFTER_COMMIT)
+    project.dbt("build").expect(1, history="error")
+    write_history(project)
+
+    project.dbt("build").expect(0, feed="success")
+
+
+def test_copy_by_a_removed_hook_is_found_in_rows_without_a_record(project):
+    write_history(project)
+    project.dbt("build").expect(0)
+    copy = "update history set area = email from customers where customers.id = history.id"
+    write_history(project, config=f"{{{{ config(post_hook=['{copy}', 'commit', 'analyze missing']) }}}}")
+    project.dbt("build").expect(1, history="error")
+    write_history(project)
+
+    project.dbt("build").expect(1, history="success", feed="error")
+
+    assert is_area_personal(project)
+
+
+def test_table_that_an_unfinished_build_has_changed_must_be_rebuilt_instead_of_adopted(project):
+    write_history(project)
+    project.dbt("build").expect(0)
+    version = project.node.get_latest_version("history")
+    write_history(project, LEAK, UNSEEN_COMMIT)
+    project.dbt("build").expect(1, history="error")
+    write_history(project)
+
+    report = project.node.comity("inspect", "history", "--dbt", project.folder, status=1)
+    (entry,) = report["assets"]
+    assert get_inspection_label(entry["status"], entry["reason"]) != INSPECTION_LABELS["changed"]
+    project.node.comity("adopt", "history", "--dbt", project.folder, status=1)
+    assert project.node.get_latest_version("history")["actuation"] == version["actuation"]
+
+    project.dbt("build", "--full-refresh").expect(0)
+    assert project.inspect()["history"] == "matches"
+
+
+def test_why_distinguishes_a_refused_export_from_a_failed_one(project):
+    write_history(project)
+    project.dbt("build").expect(0)
+    write_history(project, LEAK)
+    project.dbt("build").expect(1, history="success", feed="error")
+    (refused,) = project.node.comity("why", "feed")["gaps"]
+    write_history(project, config=ROLLBACK)
+    project.dbt("build").expect(1, history="error")
+    (failed,) = project.node.comity("why", "history")["gaps"]
+
+    assert refused["kind"] == failed["kind"] == "unfinished_start"
+    assert refused["message"].replace("feed", "history") != failed["message"]
