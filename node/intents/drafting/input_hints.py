@@ -69,6 +69,6 @@ def format_missing_input_hint(
     ]
     name = quote_for_shell(",".join(format_local_asset_name(core, name) for name in own_assets))
     return (
-        "Materialize the asset in a governed step first. If its data already exists in a Dagster or dbt project, you"
-        f" can instead adopt it with `comity adopt {name}`."
+        "Materialize the asset in a governed step first. In a Dagster or dbt project, you can instead adopt its"
+        f" data, if it already exists, with `comity adopt {name}`."
     )
