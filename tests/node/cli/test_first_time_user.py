@@ -118,8 +118,8 @@ def test_screen_rejects_commands_options_and_values_not_yet_shown() -> None:
     seen_output.require_known(["comity", "--help"])
     for typed, problem in (
         ("comity taxonomy check taxonomy.toml", "nothing has named `comity taxonomy check`"),
-        ("comity node init --membre clinic-north.example", "has no --membre"),
-        ("comity node init --member clinic-west.example", "nothing has said 'clinic-west.example'"),
+        ("comity init clinic-north.example --hom node", "has no --hom"),
+        ("comity init clinic-west.example", "nothing has said 'clinic-west.example'"),
     ):
         with pytest.raises(AssertionError, match=problem):
             seen_output.require_known(typed.split())
