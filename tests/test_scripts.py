@@ -64,6 +64,7 @@ def test_bench_usage_error_lists_available_benchmarks(arguments: list[str]) -> N
         "log",
         "overview",
         "people",
+        "policy",
         "pool",
         "sealed",
         "share",

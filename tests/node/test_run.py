@@ -229,9 +229,9 @@ async def test_periodic_refresh_continues_after_unexpected_exception(
         raise KeyError("a defect")
 
     monkeypatch.setattr(PeriodicTasks, "refresh", refresh)
-    node_contents = SimpleNamespace(
-        home=NodeDirectory(temp_dir), config=SimpleNamespace(withheld_days=1, people_days=1)
-    )
+    # The mock clock would jump while that method waits for its thread.
+    monkeypatch.setattr(PeriodicTasks, "_expire_people", lambda _: trio.lowlevel.checkpoint())
+    node_contents = SimpleNamespace(home=NodeDirectory(temp_dir), config=SimpleNamespace(withheld_days=1))
     core = create_standalone_core(MemoryCoalition(), NORTH)
     tasks = PeriodicTasks(node_contents, core, CoalitionService(core, InlineRunner()), None)
     with trio.move_on_after(periodic_tasks.REFRESH_INTERVAL_S + 1):

@@ -70,7 +70,7 @@ def test_model_hooks_run_when_dbt_passes_extra_arguments(monkeypatch: pytest.Mon
     calls: list[str] = []
     monkeypatch.setattr(ModelRunner, "_execute_model", execute_newer_model)
     reinstall_hooks(monkeypatch, calls)
-    runner = SimpleNamespace(adapter=None)
+    runner = SimpleNamespace(adapter=SimpleNamespace(type=lambda: "snowflake"))
     node = SimpleNamespace(unique_id="model.a.b", resource_type="seed", get_materialization=lambda: "table")
     context = {"context_macro_stack": MacroStack()}
     assert ModelRunner._execute_model(runner, None, None, node, context, None, "manifest") == "manifest"
