@@ -116,6 +116,9 @@ def check_node_responds(context: DoctorContext) -> list[DoctorFinding]:
         return [build_warning_finding("node", message, "comity node status --until quorum")]
     if (own_log := status.get("log")) and own_log["set_back"]:
         return [build_warning_finding("node", "The node is running but not voting.")]
+    if not status["votes"] and len(status["members"]) == 1:
+        message = "The node has just started, and will be ready in a few seconds."
+        return [build_warning_finding("node", message, "comity node status")]
     if not status["votes"]:
         message = (
             "The node is running. It will start voting once it has caught up on the other members' records."

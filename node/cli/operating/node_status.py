@@ -252,7 +252,7 @@ def _explain_not_voting(members_to_sync: int) -> str:
     `members_to_sync` is the number of other members whose records the node needs first.
     """
     if not members_to_sync:
-        return "The node has just started and will begin voting in a few seconds."
+        return "The node has just started, and will be ready in a few seconds."
     return (
         "The node cannot vote until it has synced records from"
         f" {format_count(members_to_sync, 'other member')}. It will"
