@@ -228,9 +228,11 @@ async def test_periodic_refresh_continues_after_unexpected_exception(
         refresh_times.append(trio.current_time())
         raise KeyError("a defect")
 
+    async def expire_people(_: object) -> None:
+        """Start no thread, because the mock clock would jump while waiting for it."""
+
     monkeypatch.setattr(PeriodicTasks, "refresh", refresh)
-    # The mock clock would jump while that method waits for its thread.
-    monkeypatch.setattr(PeriodicTasks, "_expire_people", lambda _: trio.lowlevel.checkpoint())
+    monkeypatch.setattr(PeriodicTasks, "_expire_people", expire_people)
     node_contents = SimpleNamespace(home=NodeDirectory(temp_dir), config=SimpleNamespace(withheld_days=1))
     core = create_standalone_core(MemoryCoalition(), NORTH)
     tasks = PeriodicTasks(node_contents, core, CoalitionService(core, InlineRunner()), None)
