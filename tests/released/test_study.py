@@ -95,7 +95,10 @@ class Study:
     def comity(self, command: str, home: str = "clinic") -> Any:
         command = re.sub("^observe ", "audit-mode ", command)
         home_option = () if command.startswith("verify ") else ("--home", home)
-        return run_comity(*command.format(**self.manifest["ids"]).split(), *home_option, "--json").json
+        arguments = command.format(**self.manifest["ids"]).split()
+        # A lookup exits with 1 if it can't search an earlier release's exports, which have no person index.
+        status = None if "--subject" in arguments else 0
+        return run_comity(*arguments, *home_option, "--json", status=status).json
 
     def pipeline(self, home: str = "clinic", **variables: str) -> Pipeline:
         """The definitions of the clinic, or of its partner."""

@@ -56,6 +56,12 @@ CHECKS = [
 
 
 NEVER_SUCCESSFUL = {
+    # These need a recipient with a list of erasures. See tests/steps/export/test_erasure_notices.py.
+    "POST /v1/erasure-keys",
+    "POST /v1/erasure-lists",
+    "POST /v1/erasures-told",
+    "POST /v1/notice-checks",
+    "POST /v1/notice-deliveries",
     f"POST /v1/{name}"
     for name in (
         "reads",

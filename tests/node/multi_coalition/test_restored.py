@@ -129,7 +129,7 @@ def test_filter_list_in_audit_mode_blocks_steps_until_rematerialized(study_harne
     north, _ = create_clinic_and_institute(study_harness, WITHDRAWN)
     # The rule cannot apply to an asset of another name, so this one needs no list.
     north.materialize("beds")
-    north.materialize("withdrawals")
+    record_version(north, "withdrawals", people="a")
     materialization = north.materialize("released", columns=["id"])
     outputs = [OutputSpec("released", columns=["id"])]
     permitted = north.step(outputs)
