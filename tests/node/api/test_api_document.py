@@ -56,12 +56,6 @@ CHECKS = [
 
 
 NEVER_SUCCESSFUL = {
-    # These need a recipient with a list of erasures. See tests/steps/export/test_erasure_notices.py.
-    "POST /v1/erasure-keys",
-    "POST /v1/erasure-lists",
-    "POST /v1/erasures-told",
-    "POST /v1/notice-checks",
-    "POST /v1/notice-deliveries",
     f"POST /v1/{name}"
     for name in (
         "reads",
@@ -105,6 +99,11 @@ NEVER_SUCCESSFUL = {
         "file-ranges",
         "verifications",
         "verifications/withdrawals",
+        "erasure-keys",
+        "erasure-lists",
+        "erasures-told",
+        "notice-checks",
+        "notice-deliveries",
     )
 } | {"GET /v1/results/{name}", "GET /v1/figures/{version}", "GET /v1/steps/{intent}/files"}
 """What is made at random names no asset, table, start or record that is there."""
