@@ -1,6 +1,6 @@
 """Withholds a version from partners if it contains a person who has since opted out or withdrawn their consent.
 
-A version is in doubt once a list that it was filtered with excludes someone new. Only the person index can clear it.
+A version's filter is stale once its list excludes someone new. Only the person index can then clear the version.
 The result is never signed, and a partner isn't told the reason, because either would show where a person appears.
 
 Spec: docs/spec/clearance.md section 4.
@@ -46,8 +46,8 @@ class _Comparison(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Doubt:
-    """A version whose list has excluded someone new since its rows were filtered.
+class StaleFilter:
+    """A version's filter whose list has excluded someone new since the rows were filtered.
 
     Attributes:
         latest: The list's latest version.
@@ -71,25 +71,25 @@ def check_no_excluded_people(request: AccessRequest[AccessKind]) -> Iterator[Unm
     if request.core.home is None:
         return
     home = NodeDirectory(request.core.home)
-    overdue = [doubt for doubt in list_doubts(request.core, home, request.versions) if doubt.overdue]
-    for doubt, is_withheld in evaluate_doubts(home, overdue):
+    overdue = [stale for stale in list_stale_filters(request.core, home, request.versions) if stale.overdue]
+    for stale, is_withheld in evaluate_stale_filters(home, overdue):
         if is_withheld:
-            text = f"{doubt.message} {doubt.advice}".rstrip(". ")
+            text = f"{stale.message} {stale.advice}".rstrip(". ")
             # Without a coalition, the reason stays on this node.
-            yield UnmetCondition(CodedReason("copy_outdated", message=text), None, doubt.version.body.asset)
+            yield UnmetCondition(CodedReason("copy_outdated", message=text), None, stale.version.body.asset)
 
 
-def list_doubts(
+def list_stale_filters(
     core: CoalitionCore, home: NodeDirectory, versions: Iterable[CoalitionVersion]
-) -> list[Doubt]:
-    """Return a doubt for each version and list that needs the person index. Call this on the worker thread."""
+) -> list[StaleFilter]:
+    """Return the versions' stale filters, one for each version and list. Call this on the worker thread."""
     tracer = ListTracer(core)
     if not tracer.lists_in_use:
         return []
     find_period_days = cache(partial(_find_period_days, core))
     has_withdrawal_period = cache(partial(_has_withdrawal_period, core))
     find_list_versions = cache(partial(_find_list_versions, core))
-    doubts: list[Doubt] = []
+    stale_filters: list[StaleFilter] = []
     for coalition, version in versions:
         table = version.body.asset
         # A response to a pooled query is checked when it is computed, and contains only aggregates.
@@ -113,29 +113,31 @@ def list_doubts(
             # A step indexes only the columns that it filters itself. A period that the policy sets ends with a signed
             # mark on every version, whoever is in it.
             uses_index = is_own and not has_withdrawal_period(applied)
-            doubt = Doubt(
+            stale = StaleFilter(
                 version,
                 _build_comparison(applied, latest, uses_index=uses_index),
                 _build_comparison(applied, earlier, uses_index=uses_index) if is_overdue else None,
                 changes.describe(table, applied),
                 "" if is_own else changes.advise(table, applied),
             )
-            doubts.append(doubt)
-    return doubts
+            stale_filters.append(stale)
+    return stale_filters
 
 
-def evaluate_doubts(home: NodeDirectory, doubts: Iterable[Doubt]) -> list[tuple[Doubt, bool]]:
-    """Return the doubts that the person index doesn't clear, and whether each one's grace period is over.
+def evaluate_stale_filters(
+    home: NodeDirectory, stale_filters: Iterable[StaleFilter]
+) -> list[tuple[StaleFilter, bool]]:
+    """Return the stale filters that the person index doesn't clear, and whether each one's grace period is over.
 
     Any thread may call this function.
     """
-    doubts = list(doubts)
-    clear = _select_clear(home, [(doubt.version.id, doubt.latest) for doubt in doubts])
-    remaining = [doubt for doubt in doubts if (doubt.version.id, doubt.latest) not in clear]
-    clear = _select_clear(home, [(doubt.version.id, doubt.overdue) for doubt in remaining if doubt.overdue])
+    stale_filters = list(stale_filters)
+    clear = _select_clear(home, [(stale.version.id, stale.latest) for stale in stale_filters])
+    remaining = [stale for stale in stale_filters if (stale.version.id, stale.latest) not in clear]
+    clear = _select_clear(home, [(stale.version.id, stale.overdue) for stale in remaining if stale.overdue])
     return [
-        (doubt, doubt.overdue is not None and (doubt.version.id, doubt.overdue) not in clear)
-        for doubt in remaining
+        (stale, stale.overdue is not None and (stale.version.id, stale.overdue) not in clear)
+        for stale in remaining
     ]
 
 

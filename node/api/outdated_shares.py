@@ -9,7 +9,7 @@ from typing import Final
 
 import trio
 
-from comity.node.access_checks.excluded_people import Doubt, evaluate_doubts, list_doubts
+from comity.node.access_checks.excluded_people import StaleFilter, evaluate_stale_filters, list_stale_filters
 from comity.node.client.problems import LISTED_NAMES_MAX, format_truncated_list
 from comity.node.client.share_schemas import ShareState
 from comity.node.core.core import CoalitionCore
@@ -26,31 +26,33 @@ BATCH_SIZE: Final = 32
 
 async def find_outdated_versions(
     service: CoalitionService, home: NodeDirectory, asset: str
-) -> list[tuple[Doubt, bool]]:
-    """Return the result of `evaluate_doubts` for each shared partition. Later access checks reuse the comparisons."""
+) -> list[tuple[StaleFilter, bool]]:
+    """Return the result of `evaluate_stale_filters` for each shared partition. Access checks reuse its comparisons."""
     heads = await service.call(_list_shared_heads, service.core, asset)
-    doubts: list[Doubt] = []
+    stale_filters: list[StaleFilter] = []
     for first in range(0, len(heads), BATCH_SIZE):
-        doubts += await service.call(_list_head_doubts, service.core, home, heads[first : first + BATCH_SIZE])
-    return await trio.to_thread.run_sync(evaluate_doubts, home, doubts)
+        stale_filters += await service.call(
+            _list_head_stale_filters, service.core, home, heads[first : first + BATCH_SIZE]
+        )
+    return await trio.to_thread.run_sync(evaluate_stale_filters, home, stale_filters)
 
 
-def add_outdated_partitions(state: ShareState, outdated: Sequence[tuple[Doubt, bool]]) -> ShareState:
+def add_outdated_partitions(state: ShareState, outdated: Sequence[tuple[StaleFilter, bool]]) -> ShareState:
     """Add the partitions that the owner has to materialize again to a share's status."""
     return replace(
         state,
         warnings=[*state.warnings, *describe_outdated_versions(outdated)],
-        outdated_partitions=sorted({doubt.version.body.partition for doubt, _ in outdated}),
+        outdated_partitions=sorted({stale.version.body.partition for stale, _ in outdated}),
         withheld_partitions=sorted(_list_withheld_partitions(outdated)),
     )
 
 
-def describe_outdated_versions(outdated: Sequence[tuple[Doubt, bool]]) -> list[str]:
+def describe_outdated_versions(outdated: Sequence[tuple[StaleFilter, bool]]) -> list[str]:
     """Return a warning for each cause, with the partitions that it affects and how to replace them."""
     withheld = _list_withheld_partitions(outdated)
     by_cause = defaultdict[tuple[str, str], set[str]](set)
-    for doubt, _ in outdated:
-        by_cause[doubt.message, doubt.advice].add(doubt.version.body.partition)
+    for stale, _ in outdated:
+        by_cause[stale.message, stale.advice].add(stale.version.body.partition)
 
     warnings: list[str] = []
     for (message, advice), partitions in by_cause.items():
@@ -62,8 +64,8 @@ def describe_outdated_versions(outdated: Sequence[tuple[Doubt, bool]]) -> list[s
     return warnings
 
 
-def _list_withheld_partitions(outdated: Iterable[tuple[Doubt, bool]]) -> set[str]:
-    return {doubt.version.body.partition for doubt, is_withheld in outdated if is_withheld}
+def _list_withheld_partitions(outdated: Iterable[tuple[StaleFilter, bool]]) -> set[str]:
+    return {stale.version.body.partition for stale, is_withheld in outdated if is_withheld}
 
 
 def _format_warning(effect: str, partitions: Sequence[str], advice: str) -> str:
@@ -83,7 +85,9 @@ def _list_shared_heads(core: CoalitionCore, asset: str) -> list[Head]:
     return [head for head in heads if head.partition not in share.stopped_partitions]
 
 
-def _list_head_doubts(core: CoalitionCore, home: NodeDirectory, heads: Iterable[Head]) -> list[Doubt]:
+def _list_head_stale_filters(
+    core: CoalitionCore, home: NodeDirectory, heads: Iterable[Head]
+) -> list[StaleFilter]:
     effective = (resolve_effective_head(core.record_set, head) for head in heads)
     versions = [(core, get_version_record(core, head.actuation)) for head in effective if head is not None]
-    return list_doubts(core, home, versions)
+    return list_stale_filters(core, home, versions)

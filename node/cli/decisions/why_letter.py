@@ -93,9 +93,9 @@ def _describe_recipient(recipient: SubjectRecipient) -> list[str]:
     if recipient["contact"]:
         details.append(f"Contact: {escape_inline(recipient['contact'])}")
     if recipient["purpose"]:
-        details.append(f"Purpose: {_format_as_words(recipient['purpose'])}")
+        details.append(f"Purpose: {_humanize_name(recipient['purpose'])}")
     for treatment, names in group_columns(recipient).items():
-        details.append(f"{_TREATMENTS[treatment]}: {', '.join(map(_format_as_words, names))}")
+        details.append(f"{_TREATMENTS[treatment]}: {', '.join(map(_humanize_name, names))}")
     if recipient["told_at"]:
         details.append(
             f"On {format_day(recipient['told_at'])}, we sent this recipient a notice to erase your data."
@@ -104,7 +104,8 @@ def _describe_recipient(recipient: SubjectRecipient) -> list[str]:
     return [name, *(f"  {detail}" for detail in details)]
 
 
-def _format_as_words(name: str) -> str:
+def _humanize_name(name: str) -> str:
+    """Replace the underscores in a column's or a purpose's name with spaces."""
     return escape_inline(name.replace("_", " ").strip() or name)
 
 
