@@ -96,8 +96,8 @@ class Study:
         command = re.sub("^observe ", "audit-mode ", command)
         home_option = () if command.startswith("verify ") else ("--home", home)
         arguments = command.format(**self.manifest["ids"]).split()
-        # A lookup exits with 1 if it can't search an earlier release's exports, which have no person index.
-        status = None if "--subject" in arguments else 0
+        # The study's only lookup is incomplete, because an agent has queried the table that it is about.
+        status = 1 if arguments[:2] == ["why", "--subject"] else 0
         return run_comity(*arguments, *home_option, "--json", status=status).json
 
     def pipeline(self, home: str = "clinic", **variables: str) -> Pipeline:
@@ -406,6 +406,9 @@ def test_a_home_with_two_coalitions_goes_on(study: Study) -> None:
         harness.start(StudyMember("institute.example", study.folder / "institute"))
         study.comity("node status --until all --coalition study")
         assert_outputs_unchanged(study)
+        lookup = study.comity("why --subject Ab-12 patients --coalition clinic.example")
+        assert [(gap["channel"], gap["is_personal"]) for gap in lookup["not_searched"]] == [("agent", True)]
+        assert (lookup["unchecked"], lookup["unknown_periods"]) == ([], [])
         tables = study.manifest["tables"]
         assert read(study.pipeline()) == tables
         # New versions have the pseudonyms of the old ones.
