@@ -263,6 +263,7 @@ TABLES: Final = {
     "relations": TableRetentionRule(),
     "file_checks": TableRetentionRule(),
     "version_relations": TableRetentionRule(),
+    "untraced_builds": TableRetentionRule(),
     # Metadata about the store itself
     "facts": TableRetentionRule("renewed", new_key="changes"),
     "cursors": TableRetentionRule(),

@@ -36,7 +36,11 @@ from comity.node.derived_state.model_lineage import find_model_lineage, save_mod
 from comity.node.derived_state.record_gaps import list_overwritten_assets
 from comity.node.derived_state.relations import RelationIndex
 from comity.node.derived_state.replaced_versions import describe_latest_record
-from comity.node.derived_state.unrecorded_builds import describe_unrecorded_builds, has_unfinished_build
+from comity.node.derived_state.unrecorded_builds import (
+    describe_unrecorded_builds,
+    has_unfinished_build,
+    save_untraced_build,
+)
 from comity.node.derived_state.versions import list_latest_versions
 from comity.node.intents.deciding.adoption_plans import AdoptionPlanner
 from comity.node.intents.drafting.credentials_and_tickets import predict_environment
@@ -169,11 +173,16 @@ def _list_column_classes(core: CoalitionCore) -> list[str]:
 
 @routes.post("/model-lineage", list[ModelLineage])
 async def exchange_model_lineage(at: NodeContextParam, body: ModelLineageRequest) -> Response:
-    """Save and look up dbt models' column lineage, and save assets' descriptions. A preview can save nothing."""
+    """Save and look up dbt models' column lineage, and save assets' descriptions and untraced builds."""
     await at.authorize_assets()
     _require_request_size(body.assets)
     _require_request_size(body.traced)
     _require_request_size(body.descriptions)
+    if body.untraced:
+        _require_request_size(list(body.untraced))
+        await at.authorize_request(intent := parse_hex_id(body.intent, "intent"))
+        for name, build in body.untraced.items():
+            await at.service.call(save_untraced_build, at.core, intent, name, build)
     realm = await at.service.call(get_default_environment, at.core)
 
     def save(entry: ModelLineage | AssetDescription) -> None:

@@ -40,6 +40,25 @@ class ModelLineage:
 
 
 @dataclass(frozen=True, slots=True)
+class UntracedBuild:
+    """A build of a dbt model whose classes are known only once it has stored its rows.
+
+    Attributes:
+        name: A random name for this attempt.
+        query: The digest of the compiled SQL, or an empty string if it was traced before the build.
+        settings: The digest of the variables with which that SQL was compiled.
+        inputs: dbt's unique IDs of the nodes whose values untraced code may copy.
+        is_rejected: Whether the database has rejected the build, which then stored nothing.
+    """
+
+    name: str
+    query: str = ""
+    settings: str = ""
+    inputs: list[str] = field(default_factory=list[str])
+    is_rejected: bool = False
+
+
+@dataclass(frozen=True, slots=True)
 class ModelLineageRequest:
     """The assets whose lineage to return, and what to save. The node ignores assets outside a worker's scope."""
 
@@ -48,6 +67,9 @@ class ModelLineageRequest:
     descriptions: list[AssetDescription] = field(default_factory=list[AssetDescription])
     realm: str = ""
     """The caller's environment. The node saves nothing from an environment other than its default one."""
+    intent: str = ""
+    untraced: dict[str, UntracedBuild] = field(default_factory=dict[str, UntracedBuild])
+    """Builds of the outputs of `intent`, by asset name. These are saved in any environment."""
 
 
 def _iter_batches[T](items: Iterable[T]) -> Iterator[list[T]]:
@@ -86,6 +108,9 @@ class ModelLineageClient(DerivedClient):
     def save_lineage(self, models: Sequence[ModelLineage]) -> None:
         for batch in _iter_batches(models):
             self._send(ModelLineageRequest(traced=batch))
+
+    def report_untraced_builds(self, intent: str, builds: dict[str, UntracedBuild]) -> None:
+        self._send(ModelLineageRequest(intent=intent, untraced=builds))
 
     def save_descriptions(self, descriptions: Iterable[AssetDescription], realm: str) -> None:
         for batch in _iter_batches(map(_fit_description, descriptions)):

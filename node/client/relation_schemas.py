@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final, Literal, TypeAlias
 
+from comity.node.client.model_lineage import UntracedBuild
 from comity.node.client.step_schemas import CodedReason, PermittedOutput
 from comity.node.client.stored_data_schemas import GapKind, PartitionName, Relation, RelationBuild
 
@@ -145,6 +146,8 @@ class UnrecordedBuilds:
     """The hex keys of the columns that had each class in those builds' permits. An empty key matches every column."""
     has_other_code: bool
     """Whether any of those builds may have run other code than the requesting step."""
+    untraced: list[UntracedBuild] = field(default_factory=list[UntracedBuild])
+    """Those of the builds whose permits may lack a class."""
     recorded: InputRelation | None = None
     """The latest version, unless the table is partitioned or has none."""
 

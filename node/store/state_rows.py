@@ -294,6 +294,20 @@ class ModelLineageRow(NodeRow, frozen=True):
     lineage: bytes
 
 
+class UntracedBuildRow(NodeRow, frozen=True):
+    """An `UntracedBuild` since an asset's latest record, as JSON. See `node/derived_state/unrecorded_builds.py`.
+
+    `intents` has the IDs of the step's intents in all coalitions, as a MessagePack list.
+    """
+
+    table = "untraced_builds"
+    realm: str
+    asset: str
+    name: str
+    intents: bytes
+    build: bytes
+
+
 class DescriptionRow(NodeRow, frozen=True):
     """The latest `AssetDescription` of an asset, as JSON. See `node/derived_state/descriptions.py`."""
 

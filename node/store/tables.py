@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-SCHEMA_VERSION: Final = 15
+SCHEMA_VERSION: Final = 16
 """The current schema version. A store with a higher version was written by a newer release, and is not opened.
 
 Version 14 adds no table. It keeps earlier releases, which would ignore the node-wide database, from opening a store
@@ -246,6 +246,9 @@ CREATE TABLE attempts (
     asset VARCHAR, name VARCHAR, at BIGINT, number BIGINT, status VARCHAR, attempt BLOB, PRIMARY KEY (asset, name));
 CREATE TABLE erasure_notices (recipient VARCHAR, number BIGINT, notice BLOB, PRIMARY KEY (recipient, number));
 CREATE TABLE erasure_backlogs (recipient VARCHAR PRIMARY KEY, backlog BLOB)""",
+    16: """
+CREATE TABLE untraced_builds (
+    realm VARCHAR, asset VARCHAR, name VARCHAR, intents BLOB, build BLOB, PRIMARY KEY (realm, asset, name))""",
 }
 """The table definitions, by the schema version that introduced them. Statements are separated by a semicolon at the end
 of a line.

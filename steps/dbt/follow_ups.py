@@ -22,6 +22,7 @@ from comity.node.client import (
     StepResponse,
 )
 from comity.node.client.column_schemas import SUPERSEDED
+from comity.node.client.model_lineage import UntracedBuild
 from comity.node.client.permit_values import PermitValues
 from comity.node.client.problems import format_truncated_list
 from comity.node.client.step_schemas import replace_column_sources
@@ -60,12 +61,13 @@ class FollowUpRequest:
 
     If `traced` has models, keyed by unique ID, the step first requests a follow-up decision with their sources.
     `changed_views` has the current content of the views that the step must record again before any model is built,
-    with sources before their readers.
+    with sources before their readers. `untraced` has the builds to report to the node, by their models' unique IDs.
     """
 
     revision: int
     traced: SourcesByModel
     changed_views: list[ModelResult] = field(default_factory=list[ModelResult])
+    untraced: dict[str, UntracedBuild] = field(default_factory=dict[str, UntracedBuild])
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,6 +14,7 @@ from typing import Any, Final
 from comity.libraries.sql_tracing.dbt_manifest import find_dbt_ancestors
 from comity.node.client import CodedReason, ColumnAnnotationSpec, PermittedOutput
 from comity.node.client.export_schemas import ReturnedColumns
+from comity.node.client.model_lineage import UntracedBuild
 from comity.node.client.permit_values import PermitValues
 from comity.node.client.problems import format_truncated_list
 from comity.node.client.stored_data_schemas import Relation
@@ -80,6 +81,7 @@ from comity.steps.dbt.unrecorded_rows import (
     may_retain_unrecorded_rows,
     require_unrecorded_classes,
 )
+from comity.steps.dbt.untraced_builds import describe_untraced_build, require_known_classes
 from comity.steps.dbt.untraced_values import UntracedValues, annotate_copies, describe_copies
 from comity.steps.enforcement.export_checks import require_allowlist
 from comity.steps.engines.postgresql_statistics import clear_statistics
@@ -91,6 +93,10 @@ FOLLOW_UPS_MAX: Final = 3
 _STEP_ENDED: Final = CodedReason(
     "restriction_not_enforceable",
     message="The Dagster step that started dbt didn't respond. Run the step again.",
+)
+_NO_CHANNEL: Final = CodedReason(
+    "restriction_not_enforceable",
+    message="The Dagster step couldn't create a Unix socket for dbt. Set TMPDIR to a shorter path.",
 )
 _UNRECORDED_NOTE: Final = "dbt has already built the model, but it has no new record."
 _PRE_HOOKS_NOTE: Final = (
@@ -161,6 +167,8 @@ class PermitEnforcer:
         self._undeclared_exports = UndeclaredExports(plan)
         self._manifest: Any = None
         self._inputs = InputVersions(plan, None)
+        self._untraced_builds: dict[DbtModel, UntracedBuild] = {}
+        """What the node has been told about each model or batch that is being built."""
         self._attempted = set[str]()
         """The selected models that this command has tried to build, or that an earlier one has left unfinished."""
 
@@ -241,6 +249,12 @@ class PermitEnforcer:
         if model.id in self._plan.models:
             self._results.append_replaced_model(model.id)
 
+    def on_rejected_build(self, model: DbtModel) -> None:
+        build = self._untraced_builds.pop(model, None)
+        # Untraced code, such as a pre-hook, may have stored rows before the error.
+        if build is not None and not build.inputs:
+            self._send_untraced_build(model, replace(build, is_rejected=True))
+
     def on_before_build(self, model: DbtModel) -> None:
         """Restrict a model's query to its permit before dbt builds it.
 
@@ -253,7 +267,28 @@ class PermitEnforcer:
             with self._lock:
                 self._undeclared[model.id] = columns
                 self._states[model.id].follow_ups += 1
+        self._announce_untraced_build(model)
         watch_replacement(model, lambda: self._check_reused_table(model))
+
+    def _announce_untraced_build(self, model: DbtModel) -> None:
+        """Tell the node about a build whose classes would remain unknown if it were interrupted."""
+        build = describe_untraced_build(
+            model,
+            self._manifest,
+            is_traced=model.id not in self._tracer.postponed,
+            inputs=self._untraced.list_compared_inputs(model),
+        )
+        if build is None:
+            return
+        if problem := self._send_untraced_build(model, build):
+            raise self._record_refusal(model, problem)
+        self._untraced_builds[model] = build
+
+    def _send_untraced_build(self, model: DbtModel, build: UntracedBuild) -> CodedReason | None:
+        if self._follow_up is None:
+            return _NO_CHANNEL
+        response = self._follow_up(FollowUpRequest(self._plan.revision, {}, untraced={model.id: build}))
+        return response.stopped.get(model.id) if response else _STEP_ENDED
 
     def _check_reused_table(self, model: DbtModel) -> None:
         try:
@@ -374,6 +409,9 @@ class PermitEnforcer:
         if builds is None or state.has_checked_unrecorded_rows:
             return
         if may_retain_unrecorded_rows(model, builds):
+            if not self._plan.is_waived:
+                comparable = self._untraced.list_comparable_inputs(model)
+                require_known_classes(model, self._manifest, builds, comparable)
             if builds.has_other_code:
                 self._untraced.mark_overwritten(model)
             try:

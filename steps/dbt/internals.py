@@ -19,7 +19,7 @@ from typing import Any, Final, Protocol, TypeAlias
 from comity.libraries.sql_tracing.dbt_environment import WHEEL_OPTION, reject_dbt_2
 from comity.node.client.stored_data_schemas import Relation
 from comity.protocol.errors import ConfigError
-from comity.steps.dbt.failed_builds import watch_commit
+from comity.steps.dbt.failed_builds import was_rejected, watch_commit
 from comity.steps.dbt.kept_tables import watch_writes
 from comity.steps.dbt.model import DbtModel, get_dbt_error_class
 from comity.steps.dbt.partial_parsing import install_stale_file_check
@@ -135,6 +135,10 @@ class ModelEnforcer(Protocol):
 
     def on_stored_failure(self, model: DbtModel) -> None:
         """Record that a model has failed after its table or view was changed."""
+        ...
+
+    def on_rejected_build(self, model: DbtModel) -> None:
+        """Record that the database has rejected a model's SQL before any of its rows were stored."""
         ...
 
     def on_before_test(self, test: DbtModel) -> None:
@@ -350,6 +354,13 @@ def _refuse_command(name: str, *_: object, **__: object) -> None:
     raise ClickException(f"Comity cannot enforce permits with `dbt {name}`. Use `dbt build` or `dbt run`.")
 
 
+def _report_failure(enforcer: ModelEnforcer, model: DbtModel, error: Exception, *, is_stored: bool) -> None:
+    if is_stored:
+        enforcer.on_stored_failure(model)
+    elif was_rejected(model, error):
+        enforcer.on_rejected_build(model)
+
+
 def install_enforcement_hooks(enforcer: ModelEnforcer) -> None:
     """Patch dbt so that `enforcer` sees every node selection, model build, and failed test query in this process."""
     run = import_module("dbt.task.run")
@@ -373,8 +384,7 @@ def install_enforcement_hooks(enforcer: ModelEnforcer) -> None:
             watch_writes(model)
             result, is_built = run_materialization(original, arguments["model"], arguments["context"])
         except Exception as exc:
-            if has_stored_result():
-                enforcer.on_stored_failure(model)
+            _report_failure(enforcer, model, exc, is_stored=has_stored_result())
             if reason := enforcer.explain_error(model, exc):
                 raise model.build_dbt_error(f"{exc}\n{reason}") from exc
             raise

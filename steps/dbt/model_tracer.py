@@ -73,6 +73,8 @@ class ModelTracer:
         self.known = KnownColumns()
         self.outdated: dict[str, list[str]] = {}
         """By model ID, the columns that derive from classified ones only according to the remembered lineage."""
+        self.postponed = set[str]()
+        """The models whose latest query couldn't be traced before its build."""
         self._before_build: dict[str, tuple[SqlSources, _TableColumns]] = {}
         self._tables: dict[str, Any] = {}
         for node in (*manifest.sources.values(), *manifest.nodes.values()) if manifest else ():
@@ -90,6 +92,7 @@ class ModelTracer:
     def trace_before_build(self, model: DbtModel) -> ModelLineage | None:
         """Trace a query without sending it to the database, or return `None` if only the built table can tell."""
         self._before_build.pop(model.id, None)
+        self.postponed.discard(model.id)
         if earlier := self._find_same_query(model):
             return earlier
         tables = _TableColumns(model, self.known)
@@ -103,7 +106,10 @@ class ModelTracer:
             tables = _TableColumns(model, self.known)
             sources = tables.trace()
             self._before_build[model.id] = sources, tables
-        return self.describe(model, sources) if sources.complete else None
+        if sources.complete:
+            return self.describe(model, sources)
+        self.postponed.add(model.id)
+        return None
 
     def trace_built(self, model: DbtModel, columns: Sequence[str]) -> ModelLineage:
         """Trace a model's query to the columns that were built. `columns` is empty if no relation was built."""

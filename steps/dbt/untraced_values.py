@@ -134,14 +134,22 @@ class UntracedValues:
             return ""
         return drop_relation(model) if getattr(model.get_relation(), "type", "") == "view" else ""
 
-    def find_internal_copies(self, model: DbtModel, permitted: PermittedOutput) -> dict[str, str]:
-        """Return a phrase for each column of a built internal model that needs the class `personal` but lacks it."""
-        if permitted.export is not None or not (readable := self._find_readable(model)):
-            return {}
+    def list_comparable_inputs(self, model: DbtModel) -> set[str]:
+        """Return the nodes that a model's values can be compared with."""
+        return self._list_upstream(model.id) | self._find_readable(model) if self._manifest else set()
+
+    def list_compared_inputs(self, model: DbtModel) -> set[str]:
+        """Return the nodes that an internal model's values must be compared with after its build."""
+        if not (readable := self._find_readable(model)):
+            return set()
         # If an upstream model was compared after the last write to its table, its classes are traced from there.
         compared = self._marked.keys() - self._untraced.shared - {model.id}
         is_traced = (self._list_upstream(model.id) - compared).isdisjoint(self._untraced.inputs)
-        if is_traced and not self._may_keep_unrecorded_rows(model):
+        return set() if is_traced and not self._may_keep_unrecorded_rows(model) else readable
+
+    def find_internal_copies(self, model: DbtModel, permitted: PermittedOutput) -> dict[str, str]:
+        """Return a phrase for each column of a built internal model that needs the class `personal` but lacks it."""
+        if permitted.export is not None or not (readable := self.list_compared_inputs(model)):
             return {}
         with model.read_committed_state():
             names = self._list_unclassified_columns(model, permitted)
@@ -179,7 +187,8 @@ class UntracedValues:
         """Check an export whose query didn't show all of its values, and return the cause if it is refused."""
         if permitted.export is None or self._manifest is None:
             return None
-        if model.id not in self._untraced.inputs and not model.has_header:
+        has_other_values = model.id in self._untraced.inputs or self._may_keep_unrecorded_rows(model)
+        if not has_other_values and not model.has_header:
             return None
         try:
             with model.read_committed_state():

@@ -33,7 +33,7 @@ from comity.node.derived_state.record_gaps import (
 )
 from comity.node.derived_state.replaced_versions import ReplacedVersion, find_partner_writer
 from comity.node.derived_state.source_lookup import remember_unrecorded_table
-from comity.node.derived_state.unrecorded_builds import has_unfinished_build
+from comity.node.derived_state.unrecorded_builds import has_unfinished_build, may_have_unrecorded_classes
 from comity.node.derived_state.versions import find_original_version, is_adopted
 from comity.node.node_dir.node_directory import NodeDirectory
 
@@ -108,6 +108,8 @@ class AdoptionPlanner:
             if not reason and not has_same_rows:
                 reason = _explain_lost_protection(candidate, replaced, gaps)
         if not reason and not has_same_rows:
+            reason = self._explain_unrecorded_build(asset, candidate)
+        if not reason and not has_same_rows:
             reason = self._explain_unknown_origin(asset, replaced, is_external=candidate.is_external)
         if reason:
             return AdoptionPlan("rebuild", reason)
@@ -132,6 +134,17 @@ class AdoptionPlanner:
         if newest is None:
             return ""
         return _explain_kept_objection(candidate, newest, has_same_rows=_has_same_content(candidate, newest))
+
+    def _explain_unrecorded_build(self, asset: str, candidate: AdoptionCandidate) -> str:
+        """Explain why a dbt model's table may have classes that its current code doesn't show, or return `""`."""
+        if candidate.relation is None or candidate.is_external:
+            return ""
+        if not may_have_unrecorded_classes(self._core, asset, self._realm):
+            return ""
+        return (
+            "A build of it has started without recording a result, so it may contain classified data from other"
+            f" code. {_REBUILD}"
+        )
 
     def _explain_unknown_origin(
         self, asset: str, replaced: ReplacedVersion | None, *, is_external: bool

@@ -332,7 +332,10 @@ def spread_state_as_in_0_7(study, newer_store):
     for index, coalition in enumerate(home.list_coalitions()):
         execute_sql(coalition.store, "DELETE FROM facts WHERE name = ?", state_rows.MIGRATED_FACT.name)
         execute_sql(coalition.store, "UPDATE facts SET value = '13' WHERE name = 'schema'")
-        for table in ("signed_details", "recipients", "attempts", "erasure_notices", "erasure_backlogs"):
+        for table in (
+            *("signed_details", "recipients", "attempts", "erasure_notices", "erasure_backlogs"),
+            "untraced_builds",
+        ):
             execute_sql(coalition.store, f"DROP TABLE {table}")
         for table, rows in (new_rows if index == newer_store else old_rows).items():
             for row in rows:

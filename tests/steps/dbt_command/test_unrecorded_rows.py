@@ -1,10 +1,12 @@
 """Tests the builds that retain rows which an earlier build stored without a record."""
 
 import shutil
+import signal
 from uuid import uuid4
 
 import pytest
 
+from comity.node.api import leases
 from comity.node.client.column_schemas import ColumnClassesRequest
 from comity.node.client.stored_data_schemas import INSPECTION_LABELS, get_inspection_label
 from dbt_locations import build_dbt_definitions
@@ -24,6 +26,21 @@ AFTER_COMMIT = "{{ config(post_hook=after_commit('analyze missing')) }}"
 # This commits the rows in a way that only a hash reveals, as a killed build does.
 UNSEEN_COMMIT = "{{ config(post_hook=['commit', 'analyze missing']) }}"
 ROLLBACK = "{{ config(post_hook='analyze missing') }}"
+# Only DuckDB can parse the factorial.
+UNPARSED_LEAK = f"case when 5! > 1 then {LEAK} end"
+KILLING_PLUGIN = """
+import os
+import signal
+
+from dbt.adapters.duckdb.plugins import BasePlugin
+
+
+class Plugin(BasePlugin):
+    def configure_connection(self, connection):
+        connection.create_function(
+            "kill_dbt", lambda: os.kill(os.getpid(), signal.SIGKILL), [], "integer", side_effects=True
+        )
+"""
 
 
 @pytest.fixture
@@ -143,6 +160,103 @@ def test_table_that_an_unfinished_build_has_changed_must_be_rebuilt_instead_of_a
 
     project.dbt("build", "--full-refresh").expect(0)
     assert project.inspect()["history"] == "matches"
+
+
+def test_table_of_a_first_build_without_a_record_cannot_be_adopted(project):
+    write_history(project, LEAK, UNSEEN_COMMIT)
+    project.dbt("build").expect(1, history="error")
+    write_history(project)
+
+    project.node.comity("adopt", "history", "--dbt", project.folder, status=1)
+
+    project.dbt("build", "--select", "feed").expect(1)
+
+
+@pytest.mark.parametrize("runner", ["command", "dagster"])
+def test_rows_whose_classes_were_never_determined_must_be_discarded(project, runner):
+    write_history(project)
+    assert build(project, runner)
+    exported = project.query("from feed")
+    version = project.node.get_latest_version("history")
+    write_history(project, UNPARSED_LEAK, UNSEEN_COMMIT)
+    assert not build(project, runner)
+    write_history(project)
+
+    assert not build(project, runner)
+
+    assert project.node.get_latest_version("history")["actuation"] == version["actuation"]
+    assert project.query("from feed") == exported
+    assert "--full-refresh" in project.read_messages()
+    project.dbt("build", "--full-refresh").expect(0, feed="success")
+    assert project.query("from feed") == exported
+
+
+def test_untraced_build_that_is_killed_cannot_pass_its_rows_to_other_code(project, monkeypatch):
+    write_history(project)
+    project.dbt("build").expect(0)
+    exported = project.query("from feed")
+    (project.folder / "killer.py").write_text(KILLING_PLUGIN)
+    profiles = project.folder / "profiles.yml"
+    plugins = "type: duckdb\n      module_paths: [.]\n      plugins: [{module: killer}]"
+    profiles.write_text(profiles.read_text().replace("type: duckdb", plugins))
+    write_history(project, UNPARSED_LEAK, "{{ config(post_hook=after_commit('select kill_dbt()')) }}")
+    assert project.dbt("build").status == -signal.SIGKILL
+    write_history(project)
+    # The node must remember the build across a restart, which also ends the killed step's lease.
+    monkeypatch.setattr(leases, "RESTART_GRACE_S", 0.0)
+    project.harness.restart(project.node)
+
+    project.dbt("build").expect(1, history="error")
+
+    assert project.query("from history") != exported == project.query("from feed")
+
+
+def test_untraced_build_can_be_repeated_without_the_hook_that_failed(project):
+    write_history(project)
+    project.dbt("build").expect(0)
+    write_history(project, UNPARSED_LEAK, UNSEEN_COMMIT)
+    project.dbt("build").expect(1, history="error")
+    write_history(project, UNPARSED_LEAK)
+
+    project.dbt("build").expect(1, history="success", feed="error")
+
+    assert is_area_personal(project)
+
+
+def test_untraced_build_cannot_be_repeated_with_other_variables(project):
+    write_history(project)
+    project.dbt("build").expect(0)
+    area = f"{{{{ {UNPARSED_LEAK!r} if var('is_detailed', false) else 'region' }}}}"
+    write_history(
+        project, area, "{{ config(post_hook=after_commit('analyze ' ~ var('table', 'customers'))) }}"
+    )
+    project.dbt("build", "--vars", "{is_detailed: true, table: missing}").expect(1, history="error")
+
+    project.dbt("build").expect(1, history="error")
+
+    project.dbt("--unbound-reads", "allow", "run", "--select", "history").expect(0, history="success")
+
+
+def test_syntax_error_gives_no_class_to_a_table_without_a_hash(project):
+    # These rows have no record, so no hash can show that a failed build has left them unchanged.
+    write_history(project)
+    run_dbt([DBT, "build"], project.folder, COMITY_GOVERNED="1").check_returncode()
+    write_history(project, "region +* 1")
+    project.dbt("build").expect(1, history="error")
+    write_history(project)
+
+    project.dbt("build").expect(0, feed="success")
+
+
+def test_rows_of_a_hook_cannot_be_kept_without_the_table_that_it_read(project):
+    write_history(project)
+    project.dbt("build").expect(0)
+    copy = "update history set area = email from customers where customers.id = history.id"
+    write_history(project, config=f"{{{{ config(post_hook=['{copy}', 'commit', 'analyze missing']) }}}}")
+    project.dbt("build").expect(1, history="error")
+    project.write(history="{{ config(materialized='incremental') }} select 0 as id, 'north' as area")
+
+    project.dbt("build").expect(1, history="error")
 
 
 def test_why_distinguishes_a_refused_export_from_a_failed_one(project):
