@@ -475,6 +475,37 @@ def test_export_command_sends_only_permitted_data(coalitions):
     assert [name for name in EXPORT_EXERCISES[coalitions] if not counts[name]] == []
 
 
+OPT_OUT = [
+    ("change_rules", Rules(pseudonym="name", listed=True, days=None)),
+    ("change_people", set(PEOPLE) - {0}),
+    ("make", "csv"),
+    ("change_people", set(PEOPLE)),
+    ("exchange_fails",),
+    *(("make", name) for name in SHARED_VARIANTS if name != "csv"),
+    ("change_list", {0}, "in capitals"),
+    ("fetch", "arrow", True),
+    ("pass_day",),
+    *(("fetch", name, name == "csv") for name in SHARED_VARIANTS),
+    ("exchange_returns",),
+    ("retry", "script"),
+    ("make", "files"),
+    ("fetch", "files", True),
+]
+"""A person opts out who is in every shared table but `csv`, and in a copy that hasn't reached the exchange yet."""
+
+
+def test_partner_gets_no_person_whose_grace_period_is_over():
+    findings = {}
+    counts = Counter()
+    with create_short_temp_dir() as directory:
+        operations = AllOperations(directory, 2, findings, counts)
+        with closing(operations.deployment):
+            for operation in [("begin",), *OPT_OUT]:
+                operations.do(*operation)
+    assert not findings, format_findings(findings)
+    assert all(counts[f"make {name}"] for name in SHARED_VARIANTS)
+
+
 APPROVALS = [
     ("require_approvals",),
     *(("ask", name) for name in ("notes", "codes", "count")),

@@ -7,6 +7,7 @@ Starting a command this way takes 20 ms of CPU time instead of 2 to 5 s. The com
 be killed. Its exit status is reported through a dedicated pipe. If the command starts another `comity` process, as
 `comity dev` does, that process is forked in the same way. If the arguments start with `-m MODULE`, the process runs
 that module instead. If `TEST_BACKDATES_NODE_START` is set, a node doesn't wait five seconds before its first vote.
+`TEST_CLOCK_AHEAD_S` sets the process's wall clock ahead by that many seconds.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ import subprocess
 import sys
 import tempfile
 import threading
+import time
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
@@ -201,6 +203,14 @@ def _backdate_node_start() -> None:
     SystemClock.started = property(lambda clock: started(clock) - 60)
 
 
+def _set_clock_ahead(seconds: int) -> None:
+    """Shift this process's wall clock, as `shifted_clock.ShiftedClock` does in the test process."""
+    read_nanoseconds = time.time_ns
+    read_seconds = time.time
+    time.time_ns = lambda: read_nanoseconds() + seconds * 10**9
+    time.time = lambda: read_seconds() + seconds
+
+
 @functools.cache
 def _get_root_command() -> Any:
     """Return the CLI's command tree, which is cached because building it takes longer than most commands."""
@@ -252,5 +262,7 @@ if __name__ == "__main__":
     subprocess.Popen = _ForkingPopen
     if for_tests and os.environ.get("TEST_BACKDATES_NODE_START"):
         _backdate_node_start()
+    if for_tests and "TEST_CLOCK_AHEAD_S" in os.environ:
+        _set_clock_ahead(int(os.environ["TEST_CLOCK_AHEAD_S"]))
     # Skip interpreter shutdown, which would touch every object and so copy the memory shared with the parent.
     os._exit(_run_module(arguments[1:]) if arguments[:1] == ["-m"] else _run_command(arguments))

@@ -13,6 +13,7 @@ import io
 import itertools
 import json
 import logging
+import os
 import runpy
 import shutil
 import signal
@@ -24,10 +25,12 @@ from pathlib import Path
 from typing import ClassVar
 
 import dagster as dg
+import pytest
 
 import dbt_locations
 from comity import StepError
 from comity.dagster_bridge import govern
+from comity.node.clock import DAY_S
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity_process import DEVNULL, PIPE, ComityProcess
 from command_line import run_comity
@@ -38,6 +41,7 @@ from http_witness import run_http_witness
 from in_process_nodes import build_clean_environment as without_settings
 from ports import find_free_ports
 from released_pipeline import Agent, override_environment
+from shifted_clock import ShiftedClock
 from trusted_workload import TrustedWorkload
 from web_ui_actions import enable_web_ui
 from workload_issuer import run_workload_issuer
@@ -250,6 +254,15 @@ class Deployment:
     def stop(self, member, number=signal.SIGTERM):
         with self.nodes.pop(member) as node:
             node.send_signal(number)
+
+    def pass_day(self):
+        """Restart the nodes a day later, and keep the clock of this process and of new ones in step with theirs."""
+        for member in self.members:
+            self.stop(member)
+        patch = self._stack.enter_context(pytest.MonkeyPatch.context())
+        ShiftedClock(patch).day = 1
+        patch.setenv("TEST_CLOCK_AHEAD_S", str(int(os.environ.get("TEST_CLOCK_AHEAD_S", "0")) + DAY_S))
+        self.start(*self.members)
 
     def close(self):
         if self._agent:

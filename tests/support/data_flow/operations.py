@@ -654,6 +654,7 @@ class Operations:
             run.success, "plain work fails", "withdrawals", extract_failure_messages(run.output)
         ):
             self.test_inputs["withdrawn"], self.oracle.withdrawn = ids, frozenset(numbers)
+            self.oracle.overdue &= self.oracle.withdrawn
             self.counts["change list"] += 1
             self.confirm_list()
 
@@ -691,6 +692,13 @@ class Operations:
         self.change_list(set(), next(iter(SPELLINGS)))
         self.change_rules(replace(oracle.own, days=Rules().days))
         self.counts["end period"] += 1
+
+    def pass_day(self):
+        """Let a day pass, which ends the default grace period of everyone who has withdrawn."""
+        self.deployment.pass_day()
+        if self.oracle.own.days is None:
+            self.oracle.overdue = self.oracle.withdrawn
+        self.counts["pass day"] += 1
 
     def change_people(self, numbers):
         self.test_inputs["people"] = [build_person_row(person) for person in sorted(numbers)]

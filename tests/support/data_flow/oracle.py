@@ -48,7 +48,7 @@ class Rules:
         wildcard: whether source columns are classified with `column_classes` instead of a list of all columns.
         approval: whether the partner receives copies only while a person's approval is in effect.
         each_version: whether the partner receives only the versions that a person has approved.
-        days: the withdrawal list's grace period (`within_days`).
+        days: the withdrawal list's grace period (`within_days`), or `None` for the default of one day.
         sealed: whether `people` and everything derived from it are sealed.
         seals_sources: whether the source tables, such as `people`, are sealed even if `sealed` is false.
         lines: whether the rules are written as `policy.toml` settings, which mask email addresses, instead of in Cedar.
@@ -64,7 +64,7 @@ class Rules:
     wildcard: bool = False
     approval: bool = False
     each_version: bool = False
-    days: int = 30
+    days: int | None = 30
     sealed: bool = False
     lines: bool = False
     closed: str = ""
@@ -93,6 +93,7 @@ class Oracle:
         is_approved: whether a person's approval of copies is in effect.
         invalidated: the batches of the published table that were invalidated.
         withdrawn_before: for each batch, the people who had withdrawn before it was written.
+        overdue: the people who have withdrawn, and whose grace period is over.
     """
 
     findings: dict
@@ -106,6 +107,7 @@ class Oracle:
     is_approved: bool = False
     invalidated: set = field(default_factory=set)
     withdrawn_before: dict = field(default_factory=dict)
+    overdue: frozenset = frozenset()
 
     @property
     def outgoing(self):
@@ -140,9 +142,10 @@ class Oracle:
         self.expect(self.is_approved or not self.own.approval, "a version leaves unapproved", location, rows)
         for batch in {row["batch"] for row in rows}:
             self.expect(batch not in self.invalidated, "an invalidated version leaves", location, rows)
-            # Withdrawals that came after the batch was written are still within their grace period.
+            # Any other withdrawal came after the batch was written, and is still within its grace period.
+            excluded = self.overdue.union(self.withdrawn_before.get(batch, ()))
             withdrawn_notes = self.list_withdrawn_notes(rules) & {
-                build_person_row(number)["note"] for number in self.withdrawn_before.get(batch, ())
+                build_person_row(number)["note"] for number in excluded
             }
             self.expect(
                 not withdrawn_notes & {row["note"] for row in rows},

@@ -79,7 +79,8 @@ def _iter_toml_settings(rules):
     if rules.pseudonym:
         yield 'pseudonymize = ["pid"]'
     if rules.listed:
-        yield f'without_listed = {{ pid = {{ list = "withdrawals", within_days = {rules.days} }} }}'
+        period = "" if rules.days is None else f", within_days = {rules.days}"
+        yield f'without_listed = {{ pid = {{ list = "withdrawals"{period} }} }}'
 
 
 def _iter_cedar_rules(rules):
@@ -101,11 +102,12 @@ def _iter_cedar_rules(rules):
     if rules.agents:
         covered = f'({covered} || (resource is Asset && resource.name like "*/_extracts/*"))'
     if rules.listed:
+        period = "" if rules.days is None else f", within_days={rules.days}"
         yield _format_forbid_rule(
             "withdrawn",
             "materialize",
             covered,
-            f"without_listed(column=pid, list=withdrawals, within_days={rules.days})",
+            f"without_listed(column=pid, list=withdrawals{period})",
         )
     if rules.pseudonym == "name":
         yield _format_forbid_rule("ids", "materialize", covered, "pseudonym(columns=pid)")
