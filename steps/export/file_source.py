@@ -10,6 +10,7 @@ from dataclasses import asdict, dataclass, replace
 from typing import Any, BinaryIO, cast
 
 from comity.protocol.errors import ConfigError
+from comity.protocol.exchange.sealing import MAGIC
 from comity.protocol.exchange.sidecar import read_sidecar_salt
 from comity.protocol.limits import BUNDLE_BYTES_MAX
 from comity.protocol.serialization.name_escaping import unescape_asset_names
@@ -144,10 +145,20 @@ class FileSource(Source):
     def _open_file(self) -> OpenFile | bytes:
         if self._verified is not None:
             return self._verified.opened if isinstance(self._verified, LargeFile) else self._verified.data
-        if (path := self._url.local_path) is None:
-            return cast("OpenFile", _RemoteFile(self._stack.enter_context(self._url.open_for_reading())))
-        with translate_disk_errors(f"Cannot read {path}"):
-            return OpenFile(path.resolve())
+        with translate_disk_errors(f"Cannot read {self._url.display}"):
+            if (path := self._url.local_path) is None:
+                file = cast("OpenFile", _RemoteFile(self._stack.enter_context(self._url.open_for_reading())))
+            else:
+                file = OpenFile(path.resolve())
+            is_sealed = file.open_view().read(len(MAGIC)) == MAGIC
+        if is_sealed:
+            raise build_unwritable_error(
+                "input_sealed",
+                f"{self._url.display} is sealed, and its key is available only under a permit to read its record.",
+                "A list of erasures, a dry run, and a source without a record have no such permit, so use an unsealed"
+                " file or a database table instead.",
+            )
+        return file
 
 
 def _require_stored_index(schema: Any) -> None:

@@ -30,6 +30,9 @@ class WorkerHost:
         more = [word for key, value in options.items() for word in (f"--{key}", value)]
         return await self._fetch_access("issue", name, *patterns, *more)
 
+    async def issue_for_agent(self, name: str) -> WorkerAccess:
+        return await self._fetch_access("issue", name, "--agent")
+
     async def trust(self, name: str, *options: str) -> WorkerAccess:
         """Run `comity worker trust`. Replace the result's `token` with one from the workload's issuer."""
         return await self._fetch_access("trust", name, *options)

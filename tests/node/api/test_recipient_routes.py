@@ -1,5 +1,7 @@
 """Tests what a worker may learn and change about the recipients."""
 
+from functools import partial
+
 import pytest
 import trio
 
@@ -7,12 +9,16 @@ from comity.node.client import NodeClient, NodeError
 from comity.node.client.erasure_schemas import ErasureListRequest
 from comity.node.client.recipient_client import (
     fetch_attempts,
+    fetch_delivered_notices,
     fetch_erasure_keys,
     fetch_job_recipients,
     publish_recipients,
     record_told_by_hand,
+    report_erasure_list,
 )
 from comity.node.client.recipient_schemas import Erasures, Feed, FeedList, RecipientEntry, RecipientsRequest
+from comity.node.client.subject_client import iter_indexed_versions
+from comity.node.client.transfer_client import fetch_transfers
 from comity.steps.export.feeds import require_all_files_in_scope
 from comity.steps.lifecycle.errors import StepRefused
 from worker_host import run_worker_host
@@ -57,3 +63,45 @@ async def test_worker_reads_only_the_feeds_in_its_scope_and_cannot_publish(temp_
         await trio.to_thread.run_sync(
             check, NodeClient.from_directory(served.node.home.path, "operator"), worker
         )
+
+
+async def test_only_the_recipients_own_job_can_compare_ids_and_no_worker_can_look_a_person_up(temp_dir):
+    erasures = Erasures(FeedList("", "erased.csv", "id"), "erase.csv")
+    entry = RecipientEntry(
+        "one", "One", "study", "/one/", [Feed("plain/a", "in.csv", "a.csv")], erasures=erasures
+    )
+    request = ErasureListRequest("one", 0, {})
+    lookups = [fetch_transfers, fetch_delivered_notices, lambda client: list(iter_indexed_versions(client))]
+    comparisons = [partial(call, request=request) for call in (fetch_erasure_keys, report_erasure_list)]
+
+    def collect_codes(access, calls):
+        codes = set()
+        for call in calls:
+            try:
+                call(NodeClient.from_worker_access(access))
+                codes.add("allowed")
+            except NodeError as exc:
+                codes.add(exc.code)
+        return codes
+
+    def check(operator, workers):
+        publish_recipients(operator, RecipientsRequest([entry]))
+        assert {name: collect_codes(access, comparisons) for name, access in workers.items()} == {
+            "job": {"allowed"},
+            "other step": {"outside_of_token"},
+            "preview": {"outside_of_token"},
+            "agent": {"role_forbidden"},
+        }
+        # The workers' port doesn't serve these routes at all.
+        for access in workers.values():
+            assert collect_codes(access, lookups) == {"not_found"}
+
+    async with run_worker_host(temp_dir) as served:
+        workers = {
+            "job": await served.issue("job", "plain/a"),
+            "other step": await served.issue("other", "plain/b"),
+            "preview": await served.issue("trial", "**", environment="preview/trial"),
+            "agent": await served.issue_for_agent("assistant"),
+        }
+        operator = NodeClient.from_directory(served.node.home.path, "operator")
+        await trio.to_thread.run_sync(check, operator, workers)
