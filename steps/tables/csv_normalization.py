@@ -504,16 +504,21 @@ def _normalize_decimal_separators(
 
 
 def find_local_numbers(
-    table: CsvLayout, batches: Iterable[Table], decimal: str, *, checks_codes: bool = True
+    table: CsvLayout,
+    batches: Iterable[Table],
+    decimal: str,
+    *,
+    checks_codes: bool = True,
+    positions: Sequence[int] = (),
 ) -> list[str]:
     """Return the numeric columns that have a decimal comma or thousands separators, given all of a file's cells.
 
     `decimal` is the decimal separator that the file uses. If it is empty, the separator is unknown, so this function
     raises an error for any number that would need rewriting. With `checks_codes`, columns that may contain codes
-    are handled by `_find_quoted_codes`.
+    are handled by `_find_quoted_codes`. If there are `positions`, only those columns are searched.
     """
     names = table.column_names
-    candidates = list(product(range(len(names)), decimal or NUMBER_PATTERNS))
+    candidates = list(product(positions or range(len(names)), decimal or NUMBER_PATTERNS))
     first_changes: dict[tuple[int, str], int] = {}
     rows = 0
     for texts in batches:

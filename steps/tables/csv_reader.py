@@ -67,7 +67,10 @@ def open_csv_reader(
     schema = pa.schema(dict.fromkeys(layout.column_names, pa.string()), csv_cells.STREAMED_CELLS_METADATA)
     numeric: list[str] = []
     if layout.may_have_local_numbers(decimal):
-        numeric = find_local_numbers(layout, _iter_blocks(layout, schema), decimal)
+        # Only a list's IDs are used, so an ambiguous number in another column mustn't stop it.
+        is_id_known = expected.is_list and expected.is_required
+        positions = expected.find_positions(layout.column_names) if is_id_known else []
+        numeric = find_local_numbers(layout, _iter_blocks(layout, schema), decimal, positions=positions)
 
     def iter_batches() -> Iterator[Any]:
         blocks = _iter_blocks(layout, schema)

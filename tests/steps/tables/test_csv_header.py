@@ -143,6 +143,14 @@ def test_both_edits_suggested_for_rows_inside_a_cell_keep_every_id() -> None:
         assert read_columns(edited, LIST)["id"] == ["1021", "1030"]
 
 
+def test_ambiguous_number_stops_a_list_only_in_its_id_column() -> None:
+    assert read_columns("refund;id\n12,50;1021\n1.200,00;1022\n", LIST)["id"] == ["1021", "1022"]
+    ambiguous = "refund;id\n12,50;1.021\n1.200,00;1.022\n"
+    with pytest.raises(UnwritableError, match="column 2"):
+        read_columns(ambiguous, LIST)
+    assert read_columns(ambiguous, LIST, decimal=",")["id"] == ["1021", "1022"]
+
+
 def test_randomly_damaged_list_is_refused_or_keeps_every_id() -> None:
     read = 0
     for seed in range(300):
