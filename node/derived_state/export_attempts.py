@@ -54,7 +54,8 @@ def derive_version_status(
     core: CoalitionCore, version_id: bytes, intent: bytes, attempt: Attempt | None
 ) -> AttemptStatus:
     """Return whether a version was sent. Every view uses this status, so that they can't contradict each other."""
-    if core.store.find(DeliveryRow, version_id) is not None:
+    is_reported = attempt is not None and attempt.status == "delivered"
+    if is_reported or core.store.find(DeliveryRow, version_id) is not None:
         return "delivered"
     if attempt is not None:
         return attempt.status

@@ -131,7 +131,9 @@ def select_spelling_sets(
     """Return the columns with which `iter_contained_hashes` searches exact spellings instead of people."""
     return {
         record: [
-            replace(each, person_set=each.spelling_set) for each in columns if each.person_set is not None
+            replace(each, person_set=each.spelling_set)
+            for each in columns
+            if each.person_set is not None and each.spelling_set is not None
         ]
         for record, columns in versions.items()
     }

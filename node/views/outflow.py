@@ -128,6 +128,8 @@ class EgressTracker:
         """The disclosures that each record shows, by the record's ID."""
         self._stale = set[bytes]()
         """The records to read again, because a related record has arrived or is still missing."""
+        self._egresses = dict[Egress, Egress]()
+        """The one object that all events with an equal route use, so that a list of columns is stored only once."""
 
     def add_egress_since(
         self, core: CoalitionCore, since: int, attempts: AttemptIndex, found: dict[Egress, EgressHistory]
@@ -142,6 +144,7 @@ class EgressTracker:
         for number, (record_id, events) in enumerate(list(self._events.items()), 1):
             if all(event.at < requested_since for event in events):
                 del self._events[record_id]
+                self._egresses.clear()
             for event in events:
                 if event.at >= since and (egress := _apply_attempt(core, event, attempts)):
                     history = found.setdefault(egress, EgressHistory())
@@ -187,11 +190,14 @@ class EgressTracker:
         events = yield from reader.read_events(row)
         self._events.pop(row.id, None)
         if events:
-            self._events[row.id] = [reader.share_egress(event) for event in events]
+            self._events[row.id] = [self._share_egress(event) for event in events]
         if row.id in reader.incomplete:
             self._stale.add(row.id)
         else:
             self._stale.discard(row.id)
+
+    def _share_egress(self, event: EgressEvent) -> EgressEvent:
+        return event._replace(egress=self._egresses.setdefault(event.egress, event.egress))
 
 
 def _apply_attempt(core: CoalitionCore, event: EgressEvent, attempts: AttemptIndex) -> Egress | None:
@@ -238,11 +244,6 @@ class _EventReader:
         self._reader = DisclosureReader()
         self._inputs = dict[bytes, Disclosure]()
         self._sources = dict[bytes, tuple[set[Disclosure], bool]]()
-        self._egresses = dict[Egress, Egress]()
-
-    def share_egress(self, event: EgressEvent) -> EgressEvent:
-        """Make equal routes use one object, so that the index doesn't store a list of columns for each event."""
-        return event._replace(egress=self._egresses.setdefault(event.egress, event.egress))
 
     def read_events(self, row: RecordRow) -> Generator[None, None, list[EgressEvent]]:
         if row.kind == "observation":

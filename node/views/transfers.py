@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field, replace
-from functools import cache
+from functools import cache, partial
 from itertools import batched
 from typing import Final, NamedTuple, TypeAlias
 
@@ -44,6 +44,7 @@ from comity.protocol.serialization.name_escaping import unescape_column_name
 
 Masks: TypeAlias = frozenset[MaskedColumn] | None
 """The masks in a version and its ancestors, or `None` if part of the lineage is missing."""
+_Description: TypeAlias = tuple[Disclosure, Masks]
 
 _CHANNELS_WITHOUT_INDEX: Final[dict[How, Channel]] = {
     "agent": "agent",
@@ -66,12 +67,16 @@ class _VersionFacts(NamedTuple):
 
 @dataclass(slots=True)
 class _CoalitionCache:
-    """What earlier requests have read from one coalition's records."""
+    """What earlier requests have read from one coalition's records. Only a stopped node can prune those."""
 
     tracker: EgressTracker = field(default_factory=EgressTracker)
     versions: dict[bytes, _VersionFacts] = field(default_factory=dict[bytes, _VersionFacts])
+    descriptions: dict[_Description, _Description] = field(default_factory=dict[_Description, _Description])
+    """The objects that all versions with the same columns and masks use, so that each is stored only once."""
     starts: dict[str, dict[bytes, int]] = field(default_factory=dict[str, dict[bytes, int]])
-    """When this organization's steps started, by asset and intent."""
+    """When this organization's possible upload steps started, by asset and intent."""
+    skipped_assets: set[str] = field(default_factory=set[str])
+    """The other assets, whose starts aren't stored."""
     last_start: int = 0
 
 
@@ -92,7 +97,6 @@ class TransferLister:
         for core in first.coalitions:
             tracker = self._caches[core].tracker
             yield from tracker.read_new_records(core, 0)
-            yield from _read_new_starts(core, self._caches[core])
             events += [(core, event) for event in tracker.list_events()]
         yield from collector.collect(events)
         yield TransfersResponse(
@@ -105,15 +109,25 @@ class TransferLister:
         )
 
 
-def _read_new_starts(core: CoalitionCore, known: _CoalitionCache) -> Iterator[None]:
+def _read_new_starts(
+    core: CoalitionCore, known: _CoalitionCache, may_upload: Callable[[str], bool]
+) -> Iterator[None]:
+    # A new policy can turn any asset into an upload step.
+    if any(map(may_upload, known.skipped_assets)):
+        known.skipped_assets.clear()
+        known.last_start = 0
     for numbers in batched(
         core.store.list_row_numbers("start", 0, known.last_start), BATCH_SIZE, strict=False
     ):
         for row in core.store.get_by_row_numbers(list(numbers)):
             start = row.read_body(Start) if row.member == core.identity.member else None
             header = row.read_header()
-            if start is not None and header is not None and header.realm == PRODUCTION:
+            if start is None or header is None or header.realm != PRODUCTION:
+                continue
+            if may_upload(start.asset):
                 known.starts.setdefault(start.asset, {})[start.intent] = row.at
+            else:
+                known.skipped_assets.add(start.asset)
         known.last_start = max(known.last_start, *numbers)
         yield
 
@@ -137,6 +151,7 @@ class _TransferCollector:
         """The attempts for which no event has been found so far, by version."""
         self._contacts = {each.entry.key: each.entry.contact for each in self._attempts.recipients}
         self._describe = cache(self._describe_contents)
+        self._get_delivery_route = cache(self._build_delivery_route)
         self._copies = set[tuple[str, str]]()
         """The partner and the slot of each copy."""
         self._purposes = defaultdict[tuple[str, str], set[str]](set)
@@ -182,11 +197,21 @@ class _TransferCollector:
         declared = min(facts.disclosure.contents.declared_recipients, default="")
         recipient = self._attempts.name_recipient(path.asset, event.attempt, path.to, declared)
         attempt = self._attempts.find_attempt(event.attempt)
-        route = self._build_route(
-            "delivery", "delivered" if status == "delivered" else "possibly_delivered", facts
-        )
+        basis: DeliveryBasis = "delivered" if status == "delivered" else "possibly_delivered"
+        route = self._get_delivery_route(basis, facts.disclosure, facts.masks, facts.purpose, recipient)
         delivery = attempt.run if attempt is not None and attempt.run else facts.slot
-        self.routes[self._address(route, recipient)].add(Transfer(event.at, delivery, event.record.hex()))
+        self.routes[route].add(Transfer(event.at, delivery, event.record.hex()))
+
+    def _build_delivery_route(
+        self,
+        basis: DeliveryBasis,
+        disclosure: Disclosure,
+        masks: Masks,
+        purpose: str,
+        recipient: RecipientName,
+    ) -> Route:
+        route = self._build_route("delivery", basis, _VersionFacts(disclosure, masks, purpose))
+        return self._address(route, recipient)
 
     def _add_attempt(self, attempt: Attempt) -> None:
         """List an attempt that no record shows as a delivery, for example because its intent was pruned."""
@@ -235,17 +260,24 @@ class _TransferCollector:
 
     def _add_unfinished_uploads(self, core: CoalitionCore) -> Iterator[None]:
         """List the upload steps that started and left no version, because they may have failed after sending."""
-        governance = core.record_set.get_governance()
+        may_upload = cache(partial(self._may_upload, core))
+        yield from _read_new_starts(core, self._caches[core], may_upload)
         for asset, starts in self._caches[core].starts.items():
-            is_export = governance is not None and any(
-                map(is_export_entry, governance.list_asset_rules(asset))
-            )
-            if asset in self._upload_steps or (is_export and asset not in self._table_exports):
+            if may_upload(asset):
                 for intent, at in starts.items():
                     if (intent, asset) not in self._finished and find_route(core, intent) is None:
                         self._add_possible_upload(core, asset, intent, at)
                         yield
             yield
+
+    def _may_upload(self, core: CoalitionCore, asset: str) -> bool:
+        """Check whether an asset is a known upload step, or an export that has never recorded a table."""
+        if asset in self._upload_steps:
+            return True
+        governance = core.record_set.get_governance()
+        if governance is None or asset in self._table_exports:
+            return False
+        return any(map(is_export_entry, governance.list_asset_rules(asset)))
 
     def _add_possible_upload(self, core: CoalitionCore, asset: str, intent_id: bytes, at: int) -> None:
         intent = core.record_set.get(intent_id, Intent)
@@ -351,9 +383,10 @@ class _TransferCollector:
         body = version.body
         disclosure = self._reader.read_any_version(core, row)
         has_permits = all(authorization.epoch for authorization in disclosure.authorizations)
+        masks = self._trace_masks(core, version) if has_permits else None
+        description = (disclosure._replace(authorizations=()), masks)
         known[record] = _VersionFacts(
-            disclosure._replace(authorizations=()),
-            self._trace_masks(core, version) if has_permits else None,
+            *self._caches[core].descriptions.setdefault(description, description),
             version.header.governance.purpose if version.header.governance is not None else "",
             f"{body.asset}@{body.partition}@{body.generation}",
             body.intent,

@@ -172,12 +172,10 @@ def _add_erasure_status(
     last = 0
     is_mixed = False
     for route, transfer in sent:
+        if route.key != recipient["key"]:
+            continue
         finding = findings[transfer.record]
-        if (
-            route.key == recipient["key"]
-            and finding.columns
-            and finding.is_other_spelling == recipient["is_other_spelling"]
-        ):
+        if finding.columns and finding.is_other_spelling == recipient["is_other_spelling"]:
             last = max(last, transfer.at)
             is_mixed = is_mixed or finding.is_mixed
 

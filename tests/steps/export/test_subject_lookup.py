@@ -10,6 +10,7 @@ import dagster as dg
 import pandas as pd
 import pytest
 
+import comity
 from comity.dagster_bridge import GovernedFilesIOManager
 from comity.node.cli.decisions.why_recipient_output import FORMAT_HINT
 from comity.node.client import NodeClient, NodeError
@@ -19,7 +20,7 @@ from command_line import run_comity
 from dagster_runs import materialize
 from erasure_shop import ERASURES, build_erasure_entry, write_ids
 from export_shop import VENDOR
-from recipient_shop import build_entry, start_project, write_policy
+from recipient_shop import build_entry, publish, start_project, write_policy
 from script_clinic import read_all_files, run_copy_step, run_source_step
 from shifted_clock import ShiftedClock
 from study_coalitions import INSTITUTE, back_up_node, build_policy_toml, prune_decisions, restore_node
@@ -188,6 +189,17 @@ def test_upload_step_sends_people_of_its_input_even_if_it_fails(shop):
     assert run("exports/upload")
     assert list_found(look_up(shop, "a")) == [("Mailer", "declared", 2), ("Mailer", "possibly_delivered", 1)]
     assert not look_up(shop, "c")["recipients"]
+
+
+def test_unfinished_step_counts_once_its_asset_becomes_an_export(shop):
+    start_project(shop, {})
+    with pytest.raises(ConnectionError), comity.step(outputs=["exports/upload"], home=shop.node.home):
+        raise ConnectionError
+    assert not look_up(shop, "a")["not_searched"]
+
+    write_policy({"upload": ""})
+    publish(shop, "", "--accept-loss")
+    assert list_gaps(look_up(shop, "a", status=1)) == [("upload", "not_indexed", True)]
 
 
 def test_lookup_must_name_one_of_several_kinds(shop):
