@@ -20,6 +20,8 @@ from comity.node.cli.membership.coalition_output import (
     print_draft_changes,
     print_draft_summary,
     print_epoch_rules,
+    print_first_step,
+    print_roots_fingerprint,
     warn_if_draft_is_old,
 )
 from comity.node.cli.membership.coalition_proposals import require_proposal_file
@@ -46,6 +48,7 @@ from comity.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
     from comity.node.coalition.coalition_file import CoalitionFile
+    from comity.node.maintenance.joining import JoinResult
     from comity.node.signing.context import SigningContext
 
 app = create_command_group("coalition", "Create, join, change, or leave a coalition.")
@@ -303,6 +306,7 @@ def show_file(
     "comity coalition join CODE --expect-key HEX --automation data-steward",
     "comity coalition join coalition.toml --home NODE_DIR",
     "comity coalition join coalition.toml --fingerprint FINGERPRINT",
+    has_details=True,
 )
 def join(
     at: SigningOptions,
@@ -333,7 +337,8 @@ def join(
 
     With an invitation code, the command shows the inviter's key, the members, and the rules, and prompts you
     before signing. It then waits for the members to sign. You can interrupt it and run it again later. Your
-    node does not need to be running.
+    node does not need to be running. Settings that the inviter left at their standard values are summarized, unless
+    you pass --verbose.
 
     With a coalition file, the command verifies the file and writes coalition.toml, roots.toml, and roots/ to
     the node directory. If the node already belongs to other coalitions, the new coalition's files are stored
@@ -380,45 +385,55 @@ def _join_from_file(at: CommonOptions, file: Path, fingerprint: str | None) -> N
     }
 
     def print_result(console: Console) -> None:
-        print_coalition_status(console, value)
-        if joined.changed:
-            warn_if_draft_is_old(console, joined.file.epochs[-1])
-            console.print(
-                f"Wrote {signing.home.coalition} and {signing.home.roots}. Roots files for earlier epochs are in"
-                " the roots/ directory next to them."
-            )
-        else:
-            console.print(
-                f"Nothing changed. The node in {signing.home.path} is already on epoch {value['epoch']}."
-            )
-            if unjoined is None:
-                console.print(
-                    f"{file} does not contain a newer epoch. If you have edited the rules, create a draft"
-                    " with your changes first:"
-                )
-                console.print(f"  comity policy publish POLICY --out {quote_for_shell(file)} --force")
-        if joined.is_sent_to_node:
-            console.print(f"The running node is now on epoch {value['epoch']}.")
-        elif joined.problem:
-            console.print(
-                f"Restart the node, because it could not apply the change while running: {joined.problem}"
-            )
-        else:
-            console.print("Next, start the node:", f"  comity node start --home {signing.home.quoted_path}")
-            console.print(
-                "Then, in another terminal, wait for it to connect to all members:",
-                f"  comity node status --home {signing.home.quoted_path} --until all",
-            )
-        if joined.is_additional:
-            _print_additional_coalition_hints(console, signing, joined.file)
-        if unjoined is not None:
-            console.print(f"Joined only up to epoch {value['epoch']}: {unjoined}.")
-            console.print(unjoined.next_steps)
+        _print_join_result(console, signing, joined, value)
+        if not (console.is_brief and value["complete"]):
+            print_coalition_status(console, value, suggests_join=False)
+        elif fingerprint is None and len(value["members"]) > 1:
+            print_roots_fingerprint(console, value)
+        print_first_step(console, _list_steps_after_joining(signing, joined, file))
 
     print_output(value, at.as_json, print_result)
 
 
-def _print_additional_coalition_hints(out: Console, signing: SigningContext, file: CoalitionFile) -> None:
+def _print_join_result(out: Console, signing: SigningContext, joined: JoinResult, status: Any) -> None:
+    epoch = status["epoch"]
+    if joined.unsigned_epoch is not None:
+        out.print(f"Joined only up to epoch {epoch}: {joined.unsigned_epoch}.")
+    elif joined.changed:
+        out.print(
+            f"Joined {status['name']} at epoch {epoch} (members: {', '.join(joined.file.current_members)})."
+        )
+    if joined.changed:
+        warn_if_draft_is_old(out, joined.file.epochs[-1])
+        out.print_details(
+            f"Wrote {signing.home.coalition} and {signing.home.roots}. Roots files for earlier epochs are in"
+            " the roots/ directory next to them."
+        )
+    else:
+        out.print(f"Nothing changed. The node in {signing.home.path} is already on epoch {epoch}.")
+    if joined.is_sent_to_node:
+        out.print(f"The running node is now on epoch {epoch}.")
+
+
+def _list_steps_after_joining(signing: SigningContext, joined: JoinResult, file: Path) -> list[list[str]]:
+    """Return the lines of each step that remains after joining with a file, starting with the most urgent."""
+    from comity.node.cli.membership.invitation_steps import describe_node_step
+
+    steps = [describe_node_step(signing, joined)]
+    if joined.unsigned_epoch is not None:
+        steps.insert(0, [joined.unsigned_epoch.next_steps])
+    elif not joined.changed:
+        advice = (
+            f"{file} does not contain a newer epoch. If you have edited the rules, create a draft"
+            " with your changes first:"
+        )
+        steps.insert(0, [advice, f"  comity policy publish POLICY --out {quote_for_shell(file)} --force"])
+    if joined.is_additional:
+        steps.append(_describe_credential_step(signing, joined.file))
+    return steps
+
+
+def _describe_credential_step(signing: SigningContext, file: CoalitionFile) -> list[str]:
     from comity.node.cli.membership.invitation_steps import list_workload_hints
     from comity.node.client.coalition_choice import get_coalition_label
     from comity.node.coalition.epoch_view import get_epoch_taxonomy
@@ -429,15 +444,17 @@ def _print_additional_coalition_hints(out: Console, signing: SigningContext, fil
     taxonomy = get_epoch_taxonomy(file, file.epochs[-1])
     names = [entry.name for entry in (taxonomy.classes if taxonomy else ()) if entry.name != "production"]
     classes = " or ".join(names[:4]) or "CLASS"
-    out.print(
-        f"This node now belongs to {len(joined)} coalitions. To select this one in other commands, pass"
-        f" --coalition {name}.",
-        "A run needs a credential in every coalition that votes on it. Choose an authority class, such as"
-        f" {classes}, and issue one:",
-        f"  comity credential issue --coalition {name} --kind automation --node-key --subject automation/pipeline"
-        " --class CLASS",
+    return [
+        (
+            f"This node now belongs to {len(joined)} coalitions, and a run needs a credential in each one that votes on"
+            f" it. Choose an authority class, such as {classes}, and issue one:"
+        ),
+        (
+            f"  comity credential issue --coalition {name} --kind automation --node-key --subject automation/pipeline"
+            " --class CLASS"
+        ),
         *list_workload_hints(signing),
-    )
+    ]
 
 
 @register_command(

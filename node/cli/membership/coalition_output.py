@@ -92,6 +92,10 @@ def print_coalition_status(out: Console, status: Any, *, suggests_join: bool = T
         out.print("The file is complete. Each member can now join with:", "  comity coalition join FILE")
     elif status["complete"]:
         out.print("The file is complete.")
+    print_roots_fingerprint(out, status)
+
+
+def print_roots_fingerprint(out: Console, status: Any) -> None:
     if status["fingerprint"] and status["state"] == "founded":
         out.print(f"Roots fingerprint (compare it over a separate channel): {status['fingerprint']}")
 
@@ -167,22 +171,35 @@ def print_next_steps(console: Console, signing: SigningContext, value: Any) -> N
         )
 
 
+def print_first_step(out: Console, steps: Sequence[Sequence[str]]) -> None:
+    """Print the lines of the first step that has any. The later steps are printed only as details."""
+    for position, lines in enumerate(filter(None, steps)):
+        print_step = out.print_details if position else out.print
+        print_step(*lines)
+
+
 # Rules and classification
 
 
 def print_epoch_rules(out: Console, governance: Any, *, full: bool = False) -> None:
     """Print an epoch's voting settings, authority classes, and policies.
 
-    If `full` is true, also print the source text of the rules.
+    If `full` is true, also print the source text of the rules. Brief output omits or summarizes the settings that have
+    their standard values.
     """
-    out.print(f"Rules for epoch {governance['epoch']}")
+    from comity.node.cli.membership.standard_rules import has_standard_authority_classes
+
+    out.print_details(f"Rules for epoch {governance['epoch']}")
     members = format_count(governance["n"], "member")
     faults = format_count(governance["f"], "faulty member")
     out.print(f"  {members}, quorum of {governance['quorum']}, tolerates {faults}")
     signers = "a quorum of members" if governance["ballots"] else "all members"
     out.print(f"  Changes must be signed by {signers}")
-    out.print(f"  Reference value publishers: {', '.join(governance['publishers']) or 'none'}")
-    out.print(f"  Policy engines: {', '.join(engine[:ENGINE_DIGITS] for engine in governance['engines'])}")
+    print_publishers = out.print if governance["publishers"] else out.print_details
+    print_publishers(f"  Reference value publishers: {', '.join(governance['publishers']) or 'none'}")
+    out.print_details(
+        f"  Policy engines: {', '.join(engine[:ENGINE_DIGITS] for engine in governance['engines'])}"
+    )
     if not governance["engine_accepted"]:
         out.print(
             "    This version of Comity uses a different policy engine, so votes from a node running it are"
@@ -190,27 +207,45 @@ def print_epoch_rules(out: Console, governance: Any, *, full: bool = False) -> N
         )
     for missing in governance["missing"]:
         out.print(f"  Cannot show {missing}, because it is missing from the file.")
+    if not (out.is_brief and has_standard_authority_classes(governance)):
+        _print_authority_classes(out, governance["classes"])
+    for policy in governance["policies"]:
+        _print_policy(out, policy, full=full)
+
+
+def _print_authority_classes(out: Console, classes: Sequence[Any]) -> None:
     print_table(
         out,
         ("  AUTHORITY CLASS", "WEIGHT (ppm)", "PARENT CLASS", "ISSUED BY"),
         (
             (f"  {c['name']}", c["weight"], c["within"] or "-", ", ".join(c["issuers"]) or "all members")
-            for c in governance["classes"]
+            for c in classes
         ),
         "  No authority classes.",
     )
-    for policy in governance["policies"]:
-        _print_policy(out, policy, full=full)
 
 
-def _print_policy(out: Console, policy: Any, *, full: bool) -> None:
+def _print_policy_heading(out: Console, policy: Any) -> None:
     out.print("")
+    if out.is_brief and not (policy["weight_min"] or policy["observation_weight"] or policy["observers"]):
+        out.print(f"Policy {policy['name']}:")
+        return
     observers = f" Observers: {', '.join(policy['observers'])}." if policy["observers"] else ""
     out.print(
         f"Policy {policy['name']}: An intent requires a weight of at least {policy['weight_min']} ppm. Each"
         f" endorsement from another member adds {policy['observation_weight']} ppm.{observers}"
     )
-    _print_policy_rules(out, policy)
+
+
+def _print_policy(out: Console, policy: Any, *, full: bool) -> None:
+    from comity.node.cli.membership.standard_rules import has_standard_column_classes, has_standard_rule_text
+
+    _print_policy_heading(out, policy)
+    is_summarized = out.is_brief and has_standard_rule_text(policy)
+    if is_summarized:
+        out.print("  Standard rules: steps are permitted, but `outgoing` assets drop `personal` columns.")
+    else:
+        _print_policy_rules(out, policy)
     print_table(
         out,
         ("  ASSETS", "DATA CLASS", "ROWS GROUPED BY", "COLUMNS"),
@@ -241,7 +276,9 @@ def _print_policy(out: Console, policy: Any, *, full: bool) -> None:
         print_table(out, ("  RELEASED CLASS", "RECIPIENTS", "APPROVED BY"), rows, "")
     if policy.get("closed"):
         out.print(f"  Closed classes (only allowlisted columns are exported): {', '.join(policy['closed'])}.")
-    if policy.get("column_classes"):
+    if out.is_brief and has_standard_column_classes(policy):
+        out.print('  Personal columns: the standard list of names, such as "*email" and "*phone".')
+    elif policy.get("column_classes"):
         out.print(f"  Column classes for all assets: {_format_column_classes(policy['column_classes'])}.")
     if policy.get("sealed"):
         out.print(f"  Sealed classes: {', '.join(policy['sealed'])}.")
@@ -251,7 +288,7 @@ def _print_policy(out: Console, policy: Any, *, full: bool) -> None:
         out.print(
             f"  Table {terms['name']} (for pooled queries):", *(f"    {line}" for line in terms["words"])
         )
-    if full:
+    if full and not is_summarized:
         out.print(f"  Full rule text for {policy['name']}:")
         for line in policy["text"].splitlines():
             out.print(f"    {line}")
@@ -395,10 +432,22 @@ def _strip_unchanged_entries(change: Any) -> Sequence[Any]:
     ]
 
 
+def _format_purpose_settings(purpose: Any) -> str:
+    settings: list[str] = []
+    if purpose["columns"]:
+        settings.append(f"required columns {', '.join(map(quote_if_needed, purpose['columns']))}")
+    if purpose["ways"]:
+        settings.append(f"execution modes {', '.join(map(quote_if_needed, purpose['ways']))}")
+    return "; ".join(settings)
+
+
 def _format_change_value(what: str, value: Any) -> list[str]:
     """Format the old or new value of a changed setting as a list of output lines."""
     if value in ("", None):
         return []
+    if what == "purpose":
+        # Most purposes have only a name, which the change's heading already shows.
+        return _format_purpose_settings(value).splitlines()
     if what in _VALUE_FORMATTERS:
         return [_VALUE_FORMATTERS[what](value)]
     if isinstance(value, str):
@@ -429,10 +478,6 @@ _VALUE_FORMATTERS: Final[Mapping[str, Callable[[Any], str]]] = {
     ),
     "engines": lambda value: ", ".join(engine[:ENGINE_DIGITS] for engine in value),
     "member": lambda m: f"namespaces {', '.join(m['namespaces'])}; keys {', '.join(m['keys'])}",
-    "purpose": lambda p: (
-        f"columns {', '.join(map(quote_if_needed, p['columns'])) or '-'}"
-        + (f"; execution modes {', '.join(map(quote_if_needed, p['ways']))}" if p["ways"] else "")
-    ),
     "recognition": _format_recognized_coalition,
     "releases": lambda value: (
         "; ".join(

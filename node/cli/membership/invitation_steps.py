@@ -16,6 +16,7 @@ from typing import Any
 import typer
 
 from comity.attestation.bundles.roots import FINGERPRINT_DIGITS_MIN
+from comity.node.cli.membership.coalition_output import print_first_step
 from comity.node.cli.terminal.errors import describe_error, flush_and_confirm
 from comity.node.cli.terminal.formatting import format_time
 from comity.node.cli.terminal.invocation import get_running_command
@@ -236,22 +237,8 @@ def finish_joining(
         "node_told": join_result.is_sent_to_node,
         "node_problem": join_result.problem,
     }
-    print_unless_json(
-        at,
-        f"You are now a member of {file.name} (members: {', '.join(file.current_members)})."
-        f" {value['tolerance'].capitalize()}.",
-    )
-    if join_result.problem:
-        print_unless_json(
-            at,
-            f"Restart the node, because it could not load the coalition while running: {join_result.problem}",
-        )
-    elif join_result.is_sent_to_node:
-        print_unless_json(at, "The running node has loaded the coalition.")
-    else:
-        print_unless_json(
-            at, f"Next, start the node: comity node start --detach --home {signing.home.quoted_path}"
-        )
+    if not at.as_json:
+        _print_membership(Console(), join_result, value["tolerance"])
     issuable = list_issuable_classes(member, get_epoch_taxonomy(file, file.epochs[-1]), "")
     # Any caller can use the default credential, so never propose the class that is meant for trusted workloads.
     authority_class = automation or next((name for name in issuable if name != "production"), "")
@@ -264,6 +251,7 @@ def finish_joining(
         "Your pipelines need a credential in this coalition. Issue one to this node with the authority"
         f" class {authority_class}?"
     )
+    credential_step: list[str] = []
     if automation or (authority_class and at.is_interactive and typer.confirm(question, default=True)):
         try:
             value["credential"] = _issue_automation_credential(at, signing, authority_class)
@@ -275,12 +263,33 @@ def finish_joining(
                 hint=issue_command,
             ) from exc
     else:
-        print_unless_json(
-            at, "Your pipelines need a credential in this coalition. To issue one, run:", f"  {issue_command}"
-        )
-    _print_next_steps(at, signing, file)
+        credential_step = [
+            "Your pipelines need a credential in this coalition. To issue one, run:",
+            f"  {issue_command}",
+        ]
     if at.as_json:
         print_json(value)
+    else:
+        _print_next_steps(Console(), signing, join_result, credential_step)
+
+
+def _print_membership(out: Console, join_result: JoinResult, tolerance: str) -> None:
+    file = join_result.file
+    out.print(f"You are now a member of {file.name} (members: {', '.join(file.current_members)}).")
+    out.print_details(f"{tolerance.capitalize()}.")
+    if join_result.is_sent_to_node and not join_result.problem:
+        out.print_details("The running node has loaded the coalition.")
+
+
+def describe_node_step(signing: SigningContext, join_result: JoinResult) -> list[str]:
+    """Return the lines that tell a new member to start or restart its node, unless the node has loaded the file."""
+    if join_result.problem:
+        return [
+            f"Restart the node, because it could not apply the change while running: {join_result.problem}"
+        ]
+    if join_result.is_sent_to_node:
+        return []
+    return ["Next, start the node:", f"  comity node start --home {signing.home.quoted_path} --detach"]
 
 
 def list_workload_hints(signing: SigningContext) -> list[str]:
@@ -295,16 +304,16 @@ def list_workload_hints(signing: SigningContext) -> list[str]:
     )
 
 
-def _print_next_steps(at: SigningOptions, signing: SigningContext, file: CoalitionFile) -> None:
-    for line in list_workload_hints(signing):
-        print_unless_json(at, line)
-    for policy in get_epoch_policies(file, file.epochs[-1]).values():
-        for terms in policy.tables:
-            print_unless_json(
-                at,
-                "To make your data available for pooled queries, run:",
-                f"  comity offer FILE --as {quote_for_shell(terms.name)}",
-            )
+def _print_next_steps(
+    out: Console, signing: SigningContext, join_result: JoinResult, credential_step: list[str]
+) -> None:
+    file = join_result.file
+    steps = [describe_node_step(signing, join_result), [*credential_step, *list_workload_hints(signing)]]
+    policies = get_epoch_policies(file, file.epochs[-1]).values()
+    if tables := [terms.name for policy in policies for terms in policy.tables]:
+        offers = [f"  comity offer FILE --as {quote_for_shell(name)}" for name in tables]
+        steps.append(["To make your data available for pooled queries, run:", *offers])
+    print_first_step(out, steps)
 
 
 def _issue_automation_credential(at: SigningOptions, signing: SigningContext, authority_class: str) -> str:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from itertools import starmap
 from typing import Final
 
 import msgspec
@@ -76,6 +77,10 @@ _GATHERED_STAGE: Final = "gathered"
 response itself reports.
 """
 _NEW_CODE_HINT: Final = "Ask the inviter for a new code."
+_RESUME_HINT: Final = (
+    "You have signed, and other members haven't yet. If you interrupt this command, you can resume later by running"
+    " it with the same code."
+)
 
 
 def join_by_code(
@@ -104,11 +109,6 @@ def join_by_code(
             raise RequestRefusedError(
                 "invitation_used", message, hint="To see your coalitions, run: comity coalition list"
             )
-    steps.print_unless_json(
-        at,
-        "You have signed. If you interrupt this command, you can resume later by running it with the same"
-        " code.",
-    )
     file = parse_coalition_file(client.wait_for_stage("admitted", signed.request).file, "the inviter's file")
     if all(epoch.id != signed.draft for epoch in file.epochs):
         raise ConfigError(
@@ -192,7 +192,7 @@ def _review_and_sign_draft(
         raise
     steps.list_issuable_classes(own_card.member, get_epoch_taxonomy(file, draft), automation)
     if not at.as_json:
-        _print_offered_draft(Console(), inviter, file, draft)
+        _print_offered_draft(Console(), inviter, own_card, file, draft)
     else:
         for policy in get_epoch_policies(file, draft).values():
             print_warnings(describe_unknown_parameters(policy.rules), strict=False)
@@ -288,19 +288,20 @@ def _validate_offered_draft(
     return inviter, replace(file, name=body.coalition_name), draft
 
 
-def _print_offered_draft(out: Console, inviter: Card, file: CoalitionFile, draft: SignedRecord) -> None:
+def _print_offered_draft(
+    out: Console, inviter: Card, own_card: Card, file: CoalitionFile, draft: SignedRecord
+) -> None:
     out.print(
         f"{inviter.member} has invited you to {'join' if file.epochs else 'create'} the coalition"
         f" {file.name}."
     )
-    out.print("Members and their organization keys:")
-    out.print(
-        *(
-            steps.format_key_line(member.id, key)
-            for member in decode_epoch(draft).members
-            for key in member.keys
-        )
-    )
+    members = decode_epoch(draft).members
+    keys = [(member.id, key) for member in members for key in member.keys]
+    if out.is_brief and set(keys) == {(card.member, card.organization_key) for card in (inviter, own_card)}:
+        # The user is about to compare these two keys, or their fingerprint.
+        out.print(f"Members: {', '.join(member.id for member in members)}")
+    else:
+        out.print("Members and their organization keys:", *starmap(steps.format_key_line, keys))
     print_epoch_rules(out, summarize_epoch(file, draft), full=True)
     if any(policy.tables for policy in get_epoch_policies(file, draft).values()):
         out.print(describe_pooling_availability(len(decode_epoch(draft).members), decode_epoch(draft).quorum))
@@ -351,6 +352,7 @@ class _InviterClient:
         code = self.code
         started_at = trio.current_time()
         is_warned = False
+        needs_resume_hint = bool(request.signature) and not self.at.as_json
         proxy = build_peer_connector(self.signing.home.path, self.signing.read_config())
         while now() < code.until + (PENDING_S_MAX if request.signature else 0):
             try:
@@ -370,6 +372,9 @@ class _InviterClient:
                         ):
                             return response
                         progress.update(f"Waiting for {self._describe_pending_parties(response)}")
+                        if needs_resume_hint and response.missing:
+                            progress.print_above(_RESUME_HINT)
+                            needs_resume_hint = False
                         await trio.sleep(min((trio.current_time() - started_at) / 10, PAUSE_S_MAX))
             except InviteeRequestError as exc:
                 # An invitee that has signed may soon be a member, so it keeps waiting in case the node is restarting.

@@ -274,6 +274,7 @@ def test_two_members_create_coalition_and_third_joins_through_relay(
     assert "Exports are closed" in inviter.output
     assert "a coalition of 2 members has no fault tolerance" in inviter.output
     assert "only allowlisted columns are exported" in invitee.output
+    assert "Full rule text" not in invitee.output
     coalition_file = find_study_membership(institute).file
     assert [
         rule.pattern for rule in get_epoch_policies(coalition_file, coalition_file.epochs[0])["main"].assets
@@ -665,7 +666,7 @@ def test_six_members_create_coalition_with_three_commands_each(
         *scripts,
         organizations.run(node_dirs[5], "coalition", "join", codes[4], automation),
     ):
-        assert "The running node has loaded the coalition" in invitee.end()
+        assert "You are now a member" in invitee.end()
     assert len({find_study_membership(home).file.coalition for home in node_dirs}) == 1
     assert len(find_study_membership(node_dirs[5]).file.current_members) == 6
     wait_for(lambda: all(is_connected(node_dirs[0], home) for home in node_dirs[1:]))

@@ -358,7 +358,11 @@ def test_diff_shows_changed_execution_modes_of_purpose(capsys) -> None:
     before, after = ({"columns": [], "ways": [mode]} for mode in ("dry_run", "staged"))
     change = {"what": "purpose", "name": "study", "change": "changed", "before": before, "after": after}
     print_draft_changes(Console(), [change], 0)
-    assert (
-        "- columns -; execution modes dry_run\n      + columns -; execution modes staged"
-        in capsys.readouterr().out
-    )
+    assert "- execution modes dry_run\n      + execution modes staged" in capsys.readouterr().out
+
+
+def test_diff_shows_only_the_name_of_a_new_purpose_without_settings(capsys) -> None:
+    after = {"columns": [], "ways": []}
+    change = {"what": "purpose", "name": "study", "change": "added", "before": None, "after": after}
+    print_draft_changes(Console(), [change], 0)
+    assert capsys.readouterr().out.endswith("  + purpose study\n")
