@@ -47,6 +47,13 @@ operating systems use for outgoing connections.
 _ADOPTION_ADVICE: Final = (
     "To add existing tables to the lineage without rebuilding them, run this after audit mode:"
 )
+_AUDIT_MODE_STEP: Final = (
+    "Next, try the policy in audit mode, which protects nothing. Otherwise, the first run drops withheld columns from"
+    " your tables:"
+)
+_GOVERN_NOTE: Final = (
+    "The policy applies once your definitions end with `defs = govern(defs)`, from comity.dagster_bridge."
+)
 InitialListenOption = Annotated[
     str | None,
     declare_option(
@@ -249,16 +256,26 @@ def _print_next_step(out: Console, value: dict[str, Any], home: NodeDirectory) -
     from comity.node.node_dir.node_directory import HOME_VARIABLE
 
     has_pipeline = bool(value["locations"] or value["assets"] or value["unread"])
-    out.print("Next, start the node:" if has_pipeline else "Next, send a table:")
+    is_dbt = any(map(is_dbt_location, value["locations"]))
+    is_dagster = bool(value["locations"] or value["unread"]) and not is_dbt
+    if is_dagster:
+        out.print(_GOVERN_NOTE)
+    out.print(_AUDIT_MODE_STEP if has_pipeline else "Next, send a table:")
     if os.environ.get(HOME_VARIABLE) != str(home.path):
         out.print(f"  export {HOME_VARIABLE}={quote_for_shell(home.path.absolute())}")
     # In a terminal, the first export starts the node.
     if has_pipeline or not (out.is_brief and is_terminal()):
         out.print("  comity node start --detach")
     if has_pipeline:
-        _print_pipeline_steps(out, value)
+        out.print("  comity audit-mode start '*/**'")
     else:
         out.print("  comity export exports/vendor --from TABLE.csv --to vendor.csv")
+    if is_dbt:
+        _print_dbt_commands(out, value["production_targets"])
+    elif is_dagster:
+        _print_dagster_details(out, value["locations"])
+    elif has_pipeline:
+        out.print_details("Then run your scripts that use comity.step (see docs/python.md).")
     if value["service"]:
         out.print_details(
             "To run the node as a systemd service instead:",
@@ -267,35 +284,20 @@ def _print_next_step(out: Console, value: dict[str, Any], home: NodeDirectory) -
         )
 
 
-def _print_pipeline_steps(out: Console, value: dict[str, Any]) -> None:
-    out.print(
-        "The first run drops the columns that the policy withholds. To keep existing tables as they are, run:",
-        "  comity audit-mode start '*/**'",
-    )
-    if any(map(is_dbt_location, value["locations"])):
-        _print_dbt_steps(out, value["production_targets"])
-    elif value["locations"] or value["unread"]:
-        _print_dagster_steps(out, value["locations"])
-    else:
-        out.print("Then run your scripts that use comity.step (see docs/python.md).")
-
-
-def _print_dbt_steps(out: Console, targets: dict[str, Any]) -> None:
+def _print_dbt_commands(out: Console, targets: dict[str, Any]) -> None:
     option = ""
     if targets["names"] and not targets["in_use"]:
         name, *others = targets["names"]
         option = f" --target {'PRODUCTION_TARGET' if others else quote_for_shell(name)}"
-    out.print("Then put `comity` in front of your dbt commands:", f"  comity dbt build{option}")
+    out.print(f"  comity dbt build{option}")
     out.print_details(_ADOPTION_ADVICE, f"  comity adopt '*'{option}")
 
 
-def _print_dagster_steps(out: Console, locations: list[str]) -> None:
-    out.print(
-        "Then add these two lines at the end of your definitions file:",
+def _print_dagster_details(out: Console, locations: list[str]) -> None:
+    out.print_details(
+        "Before you run Dagster, add these two lines at the end of your definitions file:",
         "  from comity.dagster_bridge import govern",
         "  defs = govern(defs)",
-    )
-    out.print_details(
         "If you build your definitions in a function (@definitions), return govern(...) from that function"
         " instead.",
         _ADOPTION_ADVICE,

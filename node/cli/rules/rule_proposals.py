@@ -253,7 +253,7 @@ def _print_rule_effects(out: Console, value: dict[str, Any]) -> None:
             "This policy is open: an export drops only the columns in the policy's `personal` list, and all"
             " other columns are exported."
         )
-        out.print(
+        out.print_details(
             f"To export only allowlisted columns, run your pipeline once and then run: {REVIEW_COMMAND}"
         )
     out.print_details(f"To get started, you only need to edit {value['policy']}.")
@@ -292,9 +292,9 @@ def _print_proposal_summary(
     comment = (
         "    # This option also reads a plain dbt project." if any(map(is_dbt_location, locations)) else ""
     )
-    out.print(
-        f"Found possible PII in {format_count(personal, 'asset')}. To find exports that were missed, run this in"
-        " your project:",
+    out.print(f"Found possible PII in {format_count(personal, 'asset')}.")
+    out.print_details(
+        "To find exports that were missed, run this in your project:",
         f"  comity policy lint {quote_for_shell(policy)} --dagster .{comment}",
         "An export stores only allowlisted columns. To create the allowlists, run your pipeline once and"
         f" then run: {REVIEW_COMMAND}",

@@ -108,6 +108,15 @@ def test_init_uses_existing_policy_files(
     assert "already contains a node, so nothing was changed" in output
 
 
+@pytest.mark.slow
+def test_init_gives_a_pipeline_project_one_next_step(project: Path, tmp_path: Path) -> None:
+    write_file(project / "definitions.py", EXPORTS)
+    summary, _, step = run_init(tmp_path / "node", "clinic.example").output.partition("\nNext, ")
+    assert "govern(defs)" in summary
+    commands = [line.split()[:2] for line in step.splitlines()[1:]]
+    assert commands[-2:] == [["comity", "node"], ["comity", "audit-mode"]]
+
+
 def test_init_reports_errors_before_creating_node_directory(project: Path, tmp_path: Path) -> None:
     home = tmp_path / "node"
     assert "comity init clinic-north.example" in run_init(home, status=2).errors
