@@ -66,7 +66,7 @@ def check_permit_epoch_is_current(request: AccessRequest[AccessKind]) -> Iterato
     for core, _, permit in request.permits:
         if permit.body.epoch != core.record_set.epoch.id:
             yield _build_expired_permit_condition(
-                core, "the coalition's members or policies have changed since the current one was issued"
+                core, "the members or policies have changed since the current one was issued"
             )
 
 

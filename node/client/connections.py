@@ -102,7 +102,7 @@ class UnixAddress:
             if is_node_process_running(self.path.parent):
                 return NodeStartingError(
                     f"The Comity node in {self.path.parent} is still starting.",
-                    hint="To wait for it, run `comity node status --until quorum`.",
+                    hint="Try again in a few seconds.",
                 )
             return NodeNotRunningError(
                 f"No Comity node is listening on {self.path}.",

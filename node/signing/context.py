@@ -459,10 +459,7 @@ class SigningContext:
                 raise NodeStartingError(
                     f"The node in {self.home.path} is still starting after {STARTUP_TIMEOUT_S:g} seconds and may"
                     " not have picked up this change.",
-                    hint=(
-                        "Wait for the node with `comity node status --until quorum`, then run this command"
-                        " again."
-                    ),
+                    hint="Once `comity node status` shows that the node is running, run this command again.",
                 )
             time.sleep(POLL_INTERVAL_S)
 

@@ -268,8 +268,8 @@ def build_decision_details(core: CoalitionCore, decision_id: bytes) -> DecisionD
             record.header.kind if record is not None else "",
             "a decision or an intent",
             f"This node has no decision with the ID {decision_id.hex()[:16]}.",
-            "To see this node's decisions, run `comity decision list`. To see the votes on an undecided"
-            " intent, add --trace.",
+            "To see this node's decisions, run `comity decision list`. To see how an undecided intent"
+            " was evaluated, add --trace.",
         )
     body = record.body
     intent_record = core.record_set.get(body.intent, Intent)

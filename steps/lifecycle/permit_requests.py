@@ -184,7 +184,7 @@ def describe_pending_needs(response: StepResponse) -> str:
         )
     declines = response.declined_approvals
     needs = [reason for reason in response.waiting_reasons if reason not in declines]
-    text = format_reasons(needs) if needs else "the members' votes"
+    text = format_reasons(needs) if needs else "a decision"
     return f"{text}. The request was {format_reasons(declines)}" if declines else text
 
 
