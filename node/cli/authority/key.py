@@ -270,8 +270,7 @@ def _renew_node_key(
         print_key_renewal(out, signing, renewal)
         if has_dropped_key(signing.home):
             out.print(
-                "The old organization key is no longer valid in any coalition, but it is needed to restore"
-                " earlier backups."
+                "The old organization key is no longer valid, but it is needed to restore earlier backups."
             )
             out.print(
                 "Create a new backup, and then delete the old key:",

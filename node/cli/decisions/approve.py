@@ -55,6 +55,7 @@ DeclineOption = Annotated[
     "comity approve INTENT --key dpo.pem --credential CREDENTIAL --home DIR",
     "comity approve INTENT --key dpo.pem --credential CREDENTIAL --decline 'no birth dates for this purpose'",
     "comity approve INTENT --key dpo.pem --credential CREDENTIAL --withdraw",
+    has_details=True,
 )
 def approve(
     at: CommonOptions,

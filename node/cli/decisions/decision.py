@@ -79,6 +79,7 @@ def list_decisions(at: ListOptions) -> None:
     "comity decision show DECISION",
     "comity decision show INTENT --trace",
     "comity decision show VOTE --trace --json",
+    has_details=True,
 )
 def show_decision(
     at: CommonOptions,

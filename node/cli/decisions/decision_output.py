@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from comity.node.cli.decisions.intent_output import (
     OUTCOME_ORDER,
@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     from comity.node.client.responses import CastVote, DecisionDetails, ReasonEntry
     from comity.node.client.step_schemas import CodedReason
     from comity.node.messages.catalog import Family
+
+_SHOW_RULES_COMMAND: Final = "comity coalition show --full"
 
 
 def print_decision(out: Console, decision: DecisionDetails) -> None:
@@ -43,7 +45,8 @@ def print_decision_details(
     """Print a decision with its votes, listing each cause once along with the members that reported it.
 
     If `full` is false, the output omits a sole member's vote, and the explanations of obligations. It also omits the
-    explanations of causes that come from a policy's rules, except when the decision is a refusal.
+    explanations of causes that come from a policy's rules, except when the decision is a refusal. Brief output
+    always omits a sole member's vote.
     """
     voters = ", ".join(
         f"{vote['member']} {_get_strictest_outcome(vote)}"
@@ -55,7 +58,8 @@ def print_decision_details(
     needed = f" (quorum {quorum})" if quorum else ""
     elsewhere = f"{missing_count} not stored on this node" if missing_count else ""
     vote_summary = ", ".join(filter(None, (voters, elsewhere)))
-    votes = f", with {count}{needed}: {vote_summary}" if full or total != 1 else ""
+    shows_votes = total != 1 or (full and not out.is_brief)
+    votes = f", with {count}{needed}: {vote_summary}" if shows_votes else ""
     out.print(f"  decided: {decision['outcome']} at {format_time(decision['t'])}{votes}")
     versions_with_counts = (version for version in written if "columns_unnamed" in version)
     fully_returned_assets = {
@@ -149,8 +153,11 @@ def print_reason(
         if not coded_reason.rule or coded_reason.code == ROWS_BY_MISSING
         else None
     )
+    # An organization that decides alone wrote the policy, and can read it in its own files.
+    is_alone = len(intent.get("votes", ())) == 1 and not intent.get("votes_missing")
     if page is None:
-        out.print("      This rule comes from the policy. To read it, run: comity coalition show --full")
+        advice = "" if is_alone else f" To read it, run: {_SHOW_RULES_COMMAND}"
+        out.print(f"      This rule comes from the policy.{advice}")
         return
     if not intent.get("open", True) and (page.family == "need" or page.effect == "explains"):
         # The intent is already decided or closed, so a fix such as an approval would come too late.
@@ -167,5 +174,7 @@ def print_reason(
     if page.code == "tier":
         # The right command depends on the evidence, so it is printed with the evidence.
         return
+    if is_alone:
+        commands = [command for command in commands if command != _SHOW_RULES_COMMAND]
     for line in fill_command_placeholders(commands, coded_reason.parameters, intent):
         out.print(f"        {line}")

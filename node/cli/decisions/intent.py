@@ -116,6 +116,7 @@ PurposeOption = Annotated[
     "comity intent explain --asset report --partition 2026-01 --input orders@2026-01-01 --input orders@2026-01-02",
     "comity intent explain --step step.json --json",
     "comity intent explain --asset partner_export --input patients --policy site/policy.toml",
+    has_details=True,
 )
 def explain(
     at: CommonOptions,
@@ -279,7 +280,7 @@ def _format_missing_start(intent: IntentSummary, own_member: str) -> str:
     return ", not started" if intent["member"] == own_member else ", start unknown"
 
 
-@register_command(app, "show", "comity intent show INTENT")
+@register_command(app, "show", "comity intent show INTENT", has_details=True)
 def show_intent(at: CommonOptions, intent: IntentArgument) -> None:
     """Show an intent's request, status, votes, and unmet requirements."""
     signing = at.load_signing_context()

@@ -47,6 +47,8 @@ ASSETS_SHOWN: Final = 2
 """The number of assets shown on one line of a list. `comity intent show` lists all of them."""
 VOTE_VALUES: Final = frozenset({*OUTCOME_ORDER, "silent"})
 """The regular values in an intent's `votes`. Any other value is a code that explains why a member did not vote."""
+_VOTING_STATUSES: Final = frozenset({"asking", "held", "permitted", "refused"})
+"""The statuses whose explanations describe the members' votes."""
 RUN_DIGITS: Final = 8
 """The number of characters of a run ID shown in lists, which matches Dagster. `show` and `--json` have the full ID."""
 ID_DIGITS: Final = 12
@@ -117,7 +119,9 @@ def print_dry_run_result(out: Console, response: ExplainResponse, *, is_store_as
             "  No policy covers this step, so its output is written without a decision and has no lineage."
         )
     if response.tier:
-        out.print(
+        # Nearly every step has tier 1, so only another tier is news.
+        print_tier = out.print_details if response.tier == 1 else out.print
+        print_tier(
             f"  assuming an execution context at trust tier {response.tier}"
             + (", which is typical for a governed step (change with --tier)" if response.tier == 1 else "")
         )
@@ -133,11 +137,13 @@ def print_dry_run_result(out: Console, response: ExplainResponse, *, is_store_as
         out, {"way": response.way, "way_reason": response.way_reason, "ways": execution_modes}
     )
     _print_outputs(out, response.outputs, "  ")
+    is_weight_low = any(cause.code == "weight_low" for cause in response.causes)
+    print_weight = out.print if is_weight_low else out.print_details
     for weight in response.weights:
         terms = ", ".join(f"{part.code} {part.source} {part.ppm}" for part in weight.terms)
-        out.print(f"  weight of {weight.asset}: {weight.ppm} ppm ({terms or 'no contributing factors'})")
+        print_weight(f"  weight of {weight.asset}: {weight.ppm} ppm ({terms or 'no contributing factors'})")
         if weight.checks:
-            out.print(f"    checks passed by its inputs: {', '.join(weight.checks)}")
+            print_weight(f"    checks passed by its inputs: {', '.join(weight.checks)}")
     # Print each message once. Causes can differ only in machine-readable details, such as the output they refer to.
     for cause in dict.fromkeys(map(describe_reason, response.causes)):
         out.print(f"  because {cause}")
@@ -212,17 +218,26 @@ def get_declared_columns(intent: Any, output: PermittedPart) -> list[str]:
     return []
 
 
-def describe_intent_status(intent: IntentDetails) -> str:
+def _is_decided_alone(intent: IntentDetails) -> bool:
+    return list(intent["votes"]) == [intent["member"]]
+
+
+def describe_intent_status(intent: IntentDetails, *, is_brief: bool) -> str:
+    """Explain an intent's status. The result is empty if `is_brief` is set and the status needs no explanation."""
     from comity.node.messages.reason_text import STATUS_DESCRIPTIONS
 
     if intent["served_elsewhere"]:
         return "the query was served under another permit; `comity agent show` lists what the agent received"
-    return STATUS_DESCRIPTIONS.get("stopped" if is_start_blocked(intent) else intent["standing"], "")
+    status = "stopped" if is_start_blocked(intent) else intent["standing"]
+    if is_brief and status in _VOTING_STATUSES and _is_decided_alone(intent):
+        # An organization that decides alone needs no account of the vote.
+        return ""
+    return STATUS_DESCRIPTIONS.get(status, "")
 
 
 def print_intent(out: Console, intent: IntentDetails) -> None:
     """Print an intent: who requested what, its status, and which requirements are unmet."""
-    meaning = describe_intent_status(intent)
+    meaning = describe_intent_status(intent, is_brief=out.is_brief)
     out.print(
         f"Intent {intent['intent']} from {intent['member']}: {intent['standing']}"
         + (f" ({meaning})" if meaning else "")
@@ -308,7 +323,7 @@ def _print_requested_output(out: Console, group: Any, intent: IntentDetails) -> 
         before = f", replacing {shorten_id(item['previous'])}" if item.get("previous") else ""
         out.print(f"    {partition}generation {item['generation']}{before}")
         for version_id in item.get("inputs", ()):
-            _print_input(out, "      ", version_id, intent["inputs"])
+            _print_input(out, "      ", version_id, intent)
     columns = ", ".join(quote_if_needed(name) for name in group["columns"])
     out.print(f"    columns {columns}" if columns else "    no columns declared")
     for note in group.get("column_notes", ()):
@@ -319,7 +334,7 @@ def _print_requested_output(out: Console, group: Any, intent: IntentDetails) -> 
         ]
         out.print(f"    column {', '.join([quote_if_needed(note['name']), *facts])}")
     for version_id in group["inputs"]:
-        _print_input(out, "    ", version_id, intent["inputs"])
+        _print_input(out, "    ", version_id, intent)
     for crossing in group.get("crossings", ()):
         source, state = crossing.get("asset") or "another coalition's data", crossing["state"]
         classes = ", ".join(state.get("data_classes", ())) or "none"
@@ -331,15 +346,18 @@ def _print_requested_output(out: Console, group: Any, intent: IntentDetails) -> 
         out.print("    no governed inputs")
 
 
-def _print_input(out: Console, indent: str, version_id: str, inputs: Any) -> None:
+def _print_input(out: Console, indent: str, version_id: str, intent: IntentDetails) -> None:
+    inputs: Any = intent["inputs"]
     known = inputs.get(version_id, {"held": False})
     if not known["held"]:
         out.print(f"{indent}from {version_id}, which is not stored on this node")
         return
+    is_routine = out.is_brief and _is_decided_alone(intent) and known["tier"] == 1
+    tier = "" if is_routine else f"; tier {known['tier']}"
     out.print(
         f"{indent}from {format_asset_partition(known['asset'], known['partition'])}, generation {known['generation']}"
         f" ({shorten_id(version_id)}): owners {', '.join(known['owners']) or 'unknown'};"
-        f" classes {', '.join(known['data_classes']) or 'none'}; tier {known['tier']}"
+        f" classes {', '.join(known['data_classes']) or 'none'}{tier}"
     )
 
 

@@ -90,8 +90,6 @@ _UNRECOGNIZED_CODE_MESSAGES: Final = {
 _CLASS_ORIGINS_MAX: Final = 3
 """The number of origins shown for one class. A name pattern can assign the class in every upstream asset."""
 OPEN_STATUSES: Final = frozenset({"asking", "deferred", "held"})
-_VOTING_STATUSES: Final = frozenset({"asking", "permitted", "refused"})
-"""The statuses whose description only says how the members voted."""
 
 INVALID_STATE_PHRASES: Final = {
     "barred": "was invalidated",
@@ -546,8 +544,8 @@ def _print_likely_causes(out: Console, causes: Sequence[VoteCause]) -> None:
         out.print(f"  possibly because {sentence}")
     if not causes:
         out.print(
-            "  No vote in this coalition mentions the column. If another coalition also governs the asset,"
-            " that coalition dropped it."
+            "  This decision doesn't mention the column. If rules that you share with other organizations also govern"
+            " the asset, those rules dropped it."
         )
 
 
@@ -594,10 +592,7 @@ def _print_intent_explanation(
     decision = request["decision"]
     status: str = intent["standing"]
     has_usable_permit = status == "permitted" and decision is not None and not is_start_blocked(intent)
-    status_text = describe_intent_status(intent)
-    if not full and list(intent["votes"]) == [intent["member"]] and status in _VOTING_STATUSES:
-        # An organization that decides alone needs no account of the vote.
-        status_text = status_text if is_start_blocked(intent) or intent["served_elsewhere"] else ""
+    status_text = describe_intent_status(intent, is_brief=not full)
     meaning = describe_permit_usage(request, explanation["now"]) if has_usable_permit else status_text
     if status == "refused" and decision is not None and decision["outcome"] == "defer":
         status = "not included"
@@ -745,7 +740,7 @@ def _print_undecided_intent(out: Console, intent: IntentDetails) -> None:
     is_awaiting_vote_request = intent.get("asks") == 0 and intent["standing"] == "held"
     if is_awaiting_vote_request:
         out.print(
-            "  no votes have been requested yet: the node is starting, or is waiting up to 30 seconds for"
+            "  no decision has been requested yet: the node is starting, or is waiting up to 30 seconds for"
             " the device specified by COMITY_ATTESTER"
         )
     if not is_awaiting_vote_request:

@@ -192,9 +192,8 @@ def _restore_from_backup(
         "made": manifest.made,
     } | convert_key_renewal_to_json(renewed)
     value |= asdict(restore_state)
-    has_ballots = all(
-        decode_epoch(entry.file.epochs[-1]).ballot_keys for entry in list_memberships(signing.home)
-    )
+    shared = [entry.file for entry in list_memberships(signing.home) if len(entry.file.current_members) > 1]
+    has_ballots = all(decode_epoch(file.epochs[-1]).ballot_keys for file in shared)
 
     def print_result(out: Console) -> None:
         out.print(

@@ -101,6 +101,7 @@ OutcomeOption = Annotated[
         "Exit status: 0 if the report was written, 1 if it was written but some records are missing or have"
         " been modified, or 2 if an option is invalid."
     ),
+    has_details=True,
 )
 def audit(
     at: CommonOptions,
@@ -239,7 +240,7 @@ def _print_report_summary(
     def print_result(console: Console) -> None:
         print_verdict(console, report, verdict, headline)
         console.print(f"Wrote {out}: {format_row_totals(report.totals)}.")
-        print_status_totals(console, statuses)
+        print_status_totals(console, statuses, verdict)
         print_other_reports(console, others)
         console.print(f"To read the report, open {out / HTML_FILE}.")
         print_coverage(console, report, verdict)
@@ -254,9 +255,9 @@ def _print_report_summary(
                 " and the reasons they entered."
             )
         console.print(
-            "Anyone can verify the report without a node. To confirm who issued it, an auditor should add"
-            " --fingerprint with the fingerprint that `comity coalition show` prints:",
-            f"  comity verify {quote_for_shell(out)}",
+            "Anyone can verify the report without a node. Send the fingerprint through a different channel than the"
+            " report:",
+            f"  comity verify {quote_for_shell(out)} --fingerprint {_read_fingerprint(out)}",
         )
 
     value = {"folder": str(out), "rows": sum(report.totals.values()), "rows_unproved": unproved}
@@ -267,6 +268,13 @@ def _print_report_summary(
         "other_coalitions": others,
     }
     print_output({**value, "totals": report.totals, "statuses": statuses, **findings}, as_json, print_result)
+
+
+def _read_fingerprint(folder: Path) -> str:
+    from comity.attestation.bundles.roots import compute_roots_fingerprint, parse_roots
+    from comity.node.audit.signed_folder import ROOTS_FILE
+
+    return compute_roots_fingerprint(parse_roots((folder / ROOTS_FILE).read_bytes(), ROOTS_FILE)).hex()
 
 
 def _require_known_template_and_outcomes(filters: ReportQuery) -> None:

@@ -21,10 +21,15 @@ PRINTED_FINDINGS_MAX: Final = 20
 """The maximum number of findings that are printed. The HTML page and `--json` include more."""
 
 LEVEL_MEANINGS: Final = {
-    "signed": "Signatures and records were verified, but not every vote could be re-evaluated.",
+    "signed": "Signatures and records were verified, but not every decision could be re-evaluated.",
     "re-judged": "Signatures and records were verified, and re-evaluating the policy reproduced every vote.",
 }
 """A plain-language explanation of each verification level."""
+_PLAIN_EVENTS: Final = {
+    "members": "The organization signed a list of members and their keys.",
+    "rules": "The organization signed a change to its rules.",
+}
+"""Summaries of the timeline events that mention epochs, by event type. `--verbose` adds when it reached the node."""
 
 
 def format_row_totals(totals: dict[str, int]) -> str:
@@ -32,15 +37,23 @@ def format_row_totals(totals: dict[str, int]) -> str:
     return format_count(sum(totals.values()), "row") + (f" ({counts})" if counts else "")
 
 
-def print_status_totals(out: Console, statuses: dict[str, int] | None) -> None:
+def omits_partner_terms(out: Console, verdict: LogVerdict | None) -> bool:
+    """Check whether the output is brief and describes a single organization's report."""
+    return out.is_brief and verdict is not None and verdict.confirmation.is_alone
+
+
+def print_status_totals(out: Console, statuses: dict[str, int] | None, verdict: LogVerdict | None) -> None:
     """Print the number of rows with each status, and the scope of the totals."""
     if statuses is None:
         out.print(
-            "This report's format has no statuses, so it doesn't show steps that stopped after the vote."
+            "This report's format has no statuses, so it doesn't show steps that stopped after their decision."
         )
     elif statuses:
         out.print(f"By status: {', '.join(f'{count} {status}' for status, count in statuses.items())}.")
-    out.print("These totals cover one coalition. Decisions and deliveries in any others are not counted.")
+    if omits_partner_terms(out, verdict):
+        out.print("These totals don't count work under any other rules, such as those shared with partners.")
+    else:
+        out.print("These totals cover one coalition. Decisions and deliveries in any others are not counted.")
 
 
 def convert_coverage_to_dict(coverage: StoreCoverage) -> dict[str, Any]:
@@ -70,20 +83,41 @@ def print_verdict(out: Console, audit: ReportStatement, verdict: LogVerdict, hea
         "Findings:": [label_if_operator_claim(finding, audit) for finding in verdict.coverage.missing],
         "Period:": [period, *describe_filters(audit)],
         "Not covered:": list(describe_limitations(audit, verdict)),
-        "Governance changes:": [f"{format_time(event.at)}  {event.text}" for event in verdict.timeline]
-        or [verdict.describe_empty_timeline()],
+        "Governance changes:": _describe_timeline(out, verdict),
         "Log and witnesses:": list(describe_log_evidence(audit, verdict)),
         "Notes on witnesses (partly based on the operator's unconfirmed claims):": list_witness_notes(
             verdict
         ),
     }
+    plain = _build_plain_sentences(audit) if omits_partner_terms(out, verdict) else {}
     for heading, lines in sections.items():
         if lines:
-            out.print(heading, *(f"  {line}" for line in lines[:PRINTED_FINDINGS_MAX]))
+            out.print(heading, *(f"  {plain.get(line, line)}" for line in lines[:PRINTED_FINDINGS_MAX]))
         if len(lines) > PRINTED_FINDINGS_MAX:
             out.print(
                 f"  ... and {len(lines) - PRINTED_FINDINGS_MAX} more. See the HTML page, or use --json."
             )
+
+
+def _build_plain_sentences(audit: ReportStatement) -> dict[str, str]:
+    """Map a report's sentences about coalitions to equivalents for a single organization."""
+    return {
+        audit.wording("headline.one_member"): "No other organization confirms this report.",
+        audit.wording("limits.others"): (
+            "Other servers (nodes), work under other rules, the contents of the data, and whether the"
+            " rules are adequate."
+        ),
+    }
+
+
+def _describe_timeline(out: Console, verdict: LogVerdict) -> list[str]:
+    lines: list[str] = []
+    for event in verdict.timeline:
+        text = event.text
+        if omits_partner_terms(out, verdict):
+            text = _PLAIN_EVENTS.get(event.what, text)
+        lines.append(f"{format_time(event.at)}  {text}")
+    return lines or [verdict.describe_empty_timeline()]
 
 
 def _describe_restores(verdict: LogVerdict) -> list[str]:

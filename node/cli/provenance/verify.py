@@ -18,6 +18,7 @@ import typer
 from comity.node.cli.provenance.verify_output import WRITER_CLAIMS, print_bundle_report
 from comity.node.cli.terminal.commands import create_command_group, register_command
 from comity.node.cli.terminal.errors import NEGATIVE, UNMET, USAGE
+from comity.node.cli.terminal.invocation import get_running_command
 from comity.node.cli.terminal.options import JsonOption, declare_argument, declare_option
 from comity.node.cli.terminal.output import print_output
 from comity.node.cli.terminal.progress import show_progress
@@ -202,8 +203,8 @@ def _find_roots_in_bundle(file: Path, digits: str | None) -> Roots:
 
     if digits is None:
         raise typer.BadParameter(
-            f"Specify which coalition {file} should come from, using --roots FILE or (for a single file)"
-            " --fingerprint HEX. Any member can provide both by running `comity coalition roots`."
+            f"Specify who {file} should come from, using --roots FILE or (for a single file) --fingerprint HEX. Get"
+            " either one from the sender, through a different channel than the file."
         )
     data, _ = read_file(file, BUNDLE_BYTES_MAX)
     bundle = decode_pooled_proof(data).bundle if data.startswith(PROOF_MAGIC) else data
@@ -216,6 +217,12 @@ def _find_roots_in_bundle(file: Path, digits: str | None) -> Roots:
                 return roots
     except DecodeError as exc:
         raise DecodeError(f"{file}: {_explain_decode_error(bundle, exc)}") from exc
+    if get_running_command().is_brief:
+        raise VerificationError(
+            "roots_other",
+            f"{file} either comes from a different sender or is older than this fingerprint. Ask the sender for the"
+            " fingerprint that was printed when the file was created. If it was lost, add --verbose for another way.",
+        )
     raise VerificationError(
         "roots_other",
         f"{file} either comes from a different coalition or is older than this fingerprint. Any member can"

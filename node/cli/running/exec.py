@@ -244,6 +244,13 @@ def _compute_exit_status(report: ExecReport) -> int:
     return 0 if _SUCCESSFUL_OUTPUT_STATES.issuperset(results) else NEGATIVE
 
 
+def _print_votes(report: ExecReport) -> None:
+    # A sole member's vote would only repeat the outcome.
+    if len(report["votes"]) > 1:
+        for member, vote in report["votes"].items():
+            print_to_stderr(f"  vote from {member}: {vote}")
+
+
 def _print_exec_report(report: ExecReport) -> None:
     """Print the result of `comity exec` to stderr, because stdout belongs to the user's command."""
     intent = f" (intent {shorten_id(report['intent'])})" if report["intent"] else ""
@@ -252,7 +259,7 @@ def _print_exec_report(report: ExecReport) -> None:
             print_to_stderr(f"Nothing was committed. Outcome: {report['outcome']}{intent}")
         elif report["outcome"] == "refuse" and report["permit"]:
             print_to_stderr(
-                "The command was not started. The members permitted it, but this machine refused it, so the"
+                "The command was not started. It was permitted, but this machine refused it, so the"
                 f" permit was not used{intent}."
             )
         else:
@@ -263,8 +270,7 @@ def _print_exec_report(report: ExecReport) -> None:
             print_to_stderr(f"  needs {format_reason(need)}")
         for command in _list_trust_commands(report):
             print_to_stderr(f"  To allow the lower tier, the input's owner can run: {command}")
-        for member, vote in report["votes"].items():
-            print_to_stderr(f"  vote from {member}: {vote}")
+        _print_votes(report)
         if any(need["code"] in ("tier", "fresh") for need in report["needs"]):
             print_to_stderr(f"  To see the evidence checks, run: comity why {report['intent'][:16]}")
         if report["outcome"] in ("defer", "held"):

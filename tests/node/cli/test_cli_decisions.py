@@ -132,7 +132,7 @@ async def test_explain_matches_actual_step_decision(solo_node):
     assert [output["columns"] for output in explanation["outputs"]] == [
         output.columns for output in response.outputs
     ]
-    assert "assuming an execution context at trust tier 1" in (await run_cli(solo_node, *arguments)).output
+    assert "at trust tier 1" in (await run_cli(solo_node, *arguments, "--verbose")).output
     lower = await run_json(solo_node, *arguments, "--tier", "0", status=1)
     assert lower["outcome"] == "defer"
     assert "trust_slope" in [cause["code"] for cause in lower["causes"]]

@@ -6,11 +6,11 @@ from dataclasses import replace
 from random import Random
 
 import pytest
-from rich.console import Console
 
 from comity.attestation.evaluation.evaluation_context import EvaluationContext, EvaluationFault
 from comity.attestation.evaluation.unblocking_needs import DeferralExplanation, explain_deferral
 from comity.node.cli.decisions.intent_output import print_dry_run_result
+from comity.node.cli.terminal.output import Console
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import InputSpec, OutputSpec
 from comity.node.intents.deciding import explanations
@@ -124,7 +124,7 @@ async def test_former_members_data_stays_governed(autojump_clock: object) -> Non
     assert "writes this asset has left the coalition" in refused.value.hint
 
 
-def test_dry_run_shows_restrictions_that_would_apply_after_approval() -> None:
+def test_dry_run_shows_restrictions_that_would_apply_after_approval(capsys) -> None:
     coalition = MemoryCoalition(policy=build_policy_body(RULES + APPROVED))
     core = create_standalone_core(coalition, NORTH)
     output = OutputSpec("released", columns=["inst", "time", "age"], isolates=True)
@@ -134,11 +134,9 @@ def test_dry_run_shows_restrictions_that_would_apply_after_approval() -> None:
     ((permitted,),) = response.lifted
     assert permitted.columns
     assert set(permitted.columns) < set(output.columns)
-    out = Console(width=200)
-    with out.capture() as capture:
-        print_dry_run_result(out, response)
+    print_dry_run_result(Console(), response)
     kept_columns = ", ".join(permitted.columns)
     assert (
         f"once these requirements are met, the step would run\n    restrict {NORTH}/released: columns {kept_columns}\n"
-        in capture.get()
+        in capsys.readouterr().out
     )

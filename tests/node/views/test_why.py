@@ -106,7 +106,7 @@ async def test_asset_shows_decision_for_latest_materialization(solo_node):
     assert f"with one vote (quorum 1): {NORTH} restrict" in text
     assert f"committed: {NORTH}/released, {explanation['actuation'][:16]}" in text
     assert f": permitted, and written at {format_time(entry['work'][1]['at'])} by run run-1" in text
-    assert "This rule comes from the policy. To read it, run: comity coalition show --full" in text
+    assert "This rule comes from the policy." in text
 
 
 async def test_asset_shows_only_its_part_of_multi_output_decision(solo_node):

@@ -228,7 +228,8 @@ def decide_without_governed_inputs(request: Any) -> Any:
 
 
 def test_refused_step_does_not_start_and_reports_cause(node: FakeNode, exec_workspace: ExecWorkspace) -> None:
-    node.default_decision = decide_refuse
+    votes = {MEMBER: "execute", "clinic-south.example": "refuse"}
+    node.default_decision = lambda request: replace(decide_refuse(request), votes=votes)
     result = exec_workspace.run()
     assert result.status == 1
     assert "not started. Outcome: refuse" in result.errors
@@ -310,9 +311,9 @@ def test_local_refusal_is_distinguished_from_member_votes(
     exec_workspace.patients.write_text(PATIENTS.replace("1,1", "1,2"))
     node.default_decision = lambda request: replace(decide_execute(request), votes={MEMBER: "execute"})
     errors = exec_workspace.run().errors
-    assert "was not started. The members permitted it, but this machine refused it" in errors
+    assert "was not started. It was permitted, but this machine refused it" in errors
     assert "so the permit was not used (intent " in errors
-    assert f"vote from {MEMBER}: execute" in errors
+    assert "vote from" not in errors
 
 
 def test_command_reads_verified_copy_of_input(node: FakeNode, exec_workspace: ExecWorkspace) -> None:

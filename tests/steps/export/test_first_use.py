@@ -24,7 +24,7 @@ pytestmark = pytest.mark.slow
 INIT = "comity init shop.example --address none"
 EXPORT = "comity export exports/vendor --from customers.csv --to vendor.csv"
 PROMPT = "or type skip: "
-PARTNER_TERMS = re.compile(r"vot(e|ing)|quorum|epoch|coalition", re.IGNORECASE)
+PARTNER_TERMS = re.compile(r"vot(e|ing)|quorum|epoch|coalition|\btier", re.IGNORECASE)
 
 
 @dataclass
@@ -127,7 +127,7 @@ def test_quickstart_shows_the_real_output(new_shop):
 
 def test_a_script_neither_starts_the_node_nor_reviews_the_columns(new_shop):
     output = new_shop.run_script(INIT)
-    new_shop.run_script(EXPORT, status=3)
+    output += new_shop.run_script(EXPORT, status=3)
     new_shop.type(f"{EXPORT} --json", status=3)
     assert not new_shop.is_node_running
 
@@ -142,6 +142,17 @@ def test_a_script_neither_starts_the_node_nor_reviews_the_columns(new_shop):
         output += new_shop.run_script(f"comity {command} exports/vendor")
     for command in ("node status", "node doctor", "why exports/vendor.email", "audit-mode start 'marts/**'"):
         output += new_shop.run_script(f"comity {command}")
+    intent = re.findall(r"\b[0-9a-f]{12}$", new_shop.run_script("comity intent list"), re.MULTILINE)[0]
+    for command in (
+        f"intent show {intent}",
+        f"decision show {intent}",
+        "intent explain --asset exports/vendor",
+    ):
+        output += new_shop.run_script(f"comity {command}")
+    output += new_shop.run_script("comity audit --out report")
+    # The last line is the command that verifies the report.
+    output += new_shop.run_script(f"{output.splitlines()[-1]} --accept enforced")
+    output += new_shop.run_script(f"comity verify a.bundle --fingerprint {'0' * 64}", status=1)
     assert not PARTNER_TERMS.search(output), output
 
 
