@@ -31,8 +31,6 @@ _LAYOUTS: Final = (
 cards is computed separately for each inner tuple, so that order numbers or IDs in one layout don't hide cards in
 another.
 """
-_COMMON_DIGIT_OFFSETS: Final = (0, 1, 2, 3, 7)
-"""The offsets at which every layout has a digit. Checking them rules out most other text."""
 _ISSUER_PATTERN: Final = re.compile(
     r"(2[2-7]|35|[456]\d)\d{14}|3[47]\d{13}|3[0689]\d{12}|4\d{12}|62\d{15,16}|(220|35\d|5[0678]\d|[46]\d\d)\d{16}"
 )
@@ -66,6 +64,8 @@ class CardNumberCounter:
 
     def add(self, text: TextBytes) -> None:
         starts = _find_number_starts(text)
+        if not len(starts):
+            return
         is_bare = text.digit[starts + 4]
         bare = starts[is_bare]
         grouped = starts[~is_bare]
@@ -105,9 +105,9 @@ def _find_number_starts(text: TextBytes) -> Any:
     """
     chars = text.chars
     digit = text.digit
-    starts = text.find_positions(
-        (-1, ~text.in_word), *((distance, digit) for distance in _COMMON_DIGIT_OFFSETS)
-    )
+    # Every layout has digits at these offsets, which rules out most other text.
+    pair = text.digit_pair
+    starts = text.find_positions((0, pair), (2, pair), (7, digit), without=[(-1, text.in_word)])
     first = chars[starts]
     before = chars[starts - 1]
     is_time = (first <= ord("1")) | ((first == ord("2")) & (chars[starts + 1] == ord("0")))

@@ -44,7 +44,7 @@ from comity.steps.tables.text_bytes import TextBytes
 
 SAMPLE_CELLS: Final = 1_000
 """The number of values to sample when classifying a column."""
-_SEARCH_BLOCK_BYTES: Final = 1_048_576
+_SEARCH_BLOCK_BYTES: Final = 524_288
 """The amount of text to search at a time, chosen so that its masks fit in the CPU cache."""
 _SNIPPET_EXTRACTORS: Final = {
     "e-mail addresses": TextBytes.extract_email_candidates,

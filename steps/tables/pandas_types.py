@@ -277,6 +277,8 @@ def concatenate_string_bytes(texts: Any) -> bytes:
 
 def may_contain_any(texts: Any, characters: bytes) -> bool:
     """Check quickly for some ASCII characters, so that a search of each string can be skipped if none occurs."""
+    if isinstance(texts, pa.ChunkedArray):
+        return any(may_contain_any(chunk, characters) for chunk in texts.chunks)
     data = concatenate_string_bytes(texts)
     return any(character in data for character in characters)
 

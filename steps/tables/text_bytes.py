@@ -5,6 +5,7 @@ NumPy compares every byte with a character fifty times as fast as a regular expr
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, Final, cast
 
 import numpy as np
@@ -40,16 +41,28 @@ class TextBytes:
         self.data = _normalize_utf8_typography(original)
         self.chars: Any = np.frombuffer(self.data, "uint8")
         self.digit = _is_in_range(self.chars, "0", "9")
-        self.letter = _is_in_range(self.chars | _SPACE, "a", "z")
+        self._lower = self.chars | _SPACE
+        self.letter = _is_in_range(self._lower, "a", "z")
         self.in_word = self.digit | self.letter
+        # This mask is true at the first of two digits.
+        self.digit_pair = self.digit[:-1] & self.digit[1:]
         self.unicode_hyphen = _build_unicode_hyphen_mask(original, self.chars)
 
-    def find_positions(self, *masks: tuple[int, Any]) -> Any:
-        """Return each byte position `p` for which `mask[p + offset]` is true for every `(offset, mask)` pair."""
+    def find_positions(self, *masks: tuple[int, Any], without: Sequence[tuple[int, Any]] = ()) -> Any:
+        """Return each byte position `p` for which `mask[p + offset]` is true for every `(offset, mask)` pair.
+
+        Each mask costs a pass over the text, so pass only enough of them to rule out most positions.
+
+        Args:
+            without: Pairs for which `mask[p + offset]` must be false.
+        """
         end = len(self.chars) - _MARGIN
-        matches = np.ones(end - _MARGIN, bool)
-        for distance, mask in masks:
-            matches &= mask[_MARGIN + distance : end + distance]
+        first, second, *others = (mask[_MARGIN + distance : end + distance] for distance, mask in masks)
+        matches = first & second
+        for mask in others:
+            matches &= mask
+        for distance, mask in without:
+            np.greater(matches, mask[_MARGIN + distance : end + distance], out=matches)
         return np.flatnonzero(matches) + _MARGIN
 
     def extract_email_candidates(self) -> Any:
@@ -82,20 +95,29 @@ class TextBytes:
         """
         letter = self.letter
         digit = self.digit
-        may_precede = ~self.in_word
-        may_precede[2:] |= letter[2:] & letter[1:-1] & letter[:-2]
-        positions = self.find_positions((-1, may_precede), (0, letter), (1, letter), (2, ~letter), (3, digit))
-        preceding = np.lib.stride_tricks.sliding_window_view(self.chars, 4)[positions - 4] | _SPACE
+        in_word = self.in_word
+        positions = self.find_positions(
+            (0, letter), (1, letter), (3, digit), without=[(-1, digit), (2, letter)]
+        )
+
+        # Prose often has a word before a number, so first check how the check digits are written.
+        is_capital = self.chars.take(positions) <= ord("Z")
+        is_grouped = in_word[9:].take(positions) & ~(
+            in_word[5:].take(positions) | in_word[10:].take(positions)
+        )
+        is_detached = digit[4:].take(positions) & (is_capital | is_grouped)
+        positions = positions[digit[2:].take(positions) | is_detached]
+
+        # Only a label may be attached to the country code.
+        preceding = np.lib.stride_tricks.sliding_window_view(self._lower, 4)[positions - 4]
         positions = positions[
             ~letter[positions - 1] | np.isin(preceding.ravel().view("uint32"), _LABEL_SUFFIXES)
         ]
         is_in_path = (self.chars[positions - 1] == ord("/")) & (self.chars[positions + 4] == ord("/"))
         positions = positions[~is_in_path]
-        is_capital = self.chars[positions] <= ord("Z")
-        in_word = self.in_word
-        is_grouped = ~in_word[positions + 5] & in_word[positions + 9] & ~in_word[positions + 10]
-        positions = positions[digit[positions + 2] | (digit[positions + 4] & (is_capital | is_grouped))]
         for distance in range(len("DE"), _IBAN_CHARS_MIN):
+            if not len(positions):
+                break
             chars = self.chars[positions + distance]
             positions = positions[
                 self.in_word[positions + distance] | _is_whitespace(chars) | _is_in_range(chars, "-", "/")
@@ -104,14 +126,20 @@ class TextBytes:
 
     def extract_ssn_candidates(self) -> Any:
         """Return the rows that may contain a US Social Security number, because they have its layout or its label."""
-        is_gap = (self.chars == ord("-")) | (self.chars == _SPACE)
-        digits = ((distance, self.digit) for distance in (0, 1, 2, 4, 5, 7, 8, 9, 10))
-        positions = self.find_positions((3, is_gap), (6, is_gap), *digits)
-        lower = self.chars | _SPACE
+        pair = self.digit_pair
+        positions = self.find_positions((1, pair), (4, pair), (7, pair), without=[(6, self.digit)])
+        for distance in (3, 6):
+            gaps = self.chars[positions + distance]
+            positions = positions[(gaps == ord("-")) | (gaps == _SPACE)]
+        positions = positions[self.digit[positions] & pair[positions + 9]]
+
+        # A label starts with `ssn` or `soc`.
+        lower = self._lower
         is_s = lower == ord("s")
-        for second, third in (b"sn", b"oc"):
-            labels = self.find_positions((0, is_s), (1, lower == second), (2, lower == third))
-            positions = np.concatenate([positions, labels])
+        ssn = self.find_positions((0, is_s), (1, is_s))
+        soc = self.find_positions((0, is_s), (2, lower == ord("c")))
+        labels = [ssn[lower[ssn + 2] == ord("n")], soc[lower[soc + 1] == ord("o")]]
+        positions = np.concatenate([positions, *labels])
         if not len(positions):
             return pa.array([], pa.large_binary())
         return self._split_around(np.sort(positions), self.chars == ord(ROW_SEPARATOR))
@@ -152,7 +180,9 @@ class TextBytes:
 
 
 def _is_in_range(chars: Any, first: str, last: str) -> Any:
-    return chars - np.uint8(ord(first)) <= ord(last) - ord(first)
+    offsets = chars - np.uint8(ord(first))
+    # Reusing the memory keeps it in the CPU cache.
+    return np.less_equal(offsets, ord(last) - ord(first), out=offsets.view(bool))
 
 
 def _is_whitespace(chars: Any) -> Any:
