@@ -8,7 +8,6 @@ docs/spec/policy.md.
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import json
 import math
 import random
@@ -73,6 +72,7 @@ PSEUDONYM_BYTES: Final = 16
 SEVERAL_IDS: Final = "[ ;,|/(<*]"
 """Matches in a cell that may have an ID next to a note or another ID."""
 _PSEUDONYM: Final = re.compile(r"p_[0-9a-f]{32}")
+_PSEUDONYM_CHARS: Final = len("p_") + 2 * PSEUDONYM_BYTES
 _DATE: Final = re.compile(r"([0-9]{4})(?:-(0[1-9]|1[0-2])(?:-[0-3][0-9](?:[T ].*)?)?)?")
 _ZONED_TIMESTAMP: Final = re.compile(r"[0-9-]{10}[T ][0-9:.]+[+-][0-9:]+")
 _CANONICAL: Final = "^([!-*,/-~-]*|[!-~]*[!-*,/:-df-~][!-~]*)$"
@@ -88,8 +88,6 @@ _HASH_BATCH: Final = 8_192
 """The number of strings to hash at a time, chosen so that they stay in the CPU cache."""
 _REPEAT_SAMPLE: Final = 2_048
 """The number of values in which to look for a repeat. A batch with every value twice would show about 30."""
-_SHA256_BLOCK_BYTES: Final = 64
-"""The block size of SHA-256."""
 _HASH_TYPE: Final = f"S{LIST_HASH_BYTES}"
 
 
@@ -462,6 +460,17 @@ def is_pseudonym(text: bytes) -> bool:
     return text.startswith(b"p_") and _PSEUDONYM.fullmatch(text.decode()) is not None
 
 
+def _has_only_pseudonyms(texts: Any) -> bool:
+    """Check that every string is null, empty, or a pseudonym, four times as fast as `_PSEUDONYM` would."""
+    texts = texts.drop_null()
+    if not {0, _PSEUDONYM_CHARS}.issuperset(pc.unique(pc.binary_length(texts)).to_pylist()):
+        return False
+    data = concatenate_string_bytes(texts)
+    count = len(data) // _PSEUDONYM_CHARS
+    has_prefixes = data[::_PSEUDONYM_CHARS] == b"p" * count and data[1::_PSEUDONYM_CHARS] == b"_" * count
+    return has_prefixes and data.translate(None, b"0123456789abcdef") == b"p_" * count
+
+
 def has_pseudonyms(column: Any) -> bool:
     """Check whether a column contains any string in the format of a pseudonym."""
     column = decode_dictionary(column)
@@ -560,28 +569,25 @@ def _canonicalize_value(value: object, obligation: ColumnObligation) -> str:
 def _compute_hmacs(texts: Iterable[bytes | None], key: bytes, size: int) -> bytes:
     """Return the first `size` bytes of each string's HMAC-SHA256, concatenated.
 
-    For speed, the two padded key blocks are hashed only once.
+    Copying a keyed HMAC is faster in `cryptography` than in the standard library.
     """
-    new_inner, new_outer = (
-        hashlib.sha256(bytes(byte ^ pad for byte in key.ljust(_SHA256_BLOCK_BYTES, b"\0"))).copy
-        for pad in (0x36, 0x5C)
-    )
+    from cryptography.hazmat.primitives import hashes, hmac
+
+    start_hmac = hmac.HMAC(key, hashes.SHA256()).copy
     digests: list[bytes] = []
     for text in texts:
-        inner = new_inner()
-        outer = new_outer()
-        inner.update(text or b"")
-        outer.update(inner.digest())
-        digests.append(outer.digest())
+        state = start_hmac()
+        state.update(text or b"")
+        digests.append(state.finalize())
     return np.frombuffer(b"".join(digests), "uint8").reshape(-1, 32)[:, :size].tobytes()
 
 
 def _compute_pseudonyms(texts: Sequence[bytes | None], key: bytes) -> Any:
-    digits = pa.py_buffer(_compute_hmacs(texts, key, PSEUDONYM_BYTES).hex().encode())
-    hashed = pa.Array.from_buffers(pa.binary(2 * PSEUDONYM_BYTES), len(texts), [None, digits]).cast(
+    digits = _compute_hmacs(texts, key, PSEUDONYM_BYTES).hex(" ", PSEUDONYM_BYTES).encode()
+    joined = pa.py_buffer(b"p_" + digits.replace(b" ", b"p_"))
+    pseudonyms = pa.Array.from_buffers(pa.binary(_PSEUDONYM_CHARS), len(texts), [None, joined]).cast(
         pa.string()
     )
-    pseudonyms = pc.binary_join_element_wise("p_", hashed, "")
     if all(texts):
         return pseudonyms
     return pc.if_else(pa.array(list(map(bool, texts)), pa.bool_()), pseudonyms, None)
@@ -866,7 +872,7 @@ def satisfies_obligation(column: Any, obligation: ColumnObligation, values: Perm
     if obligation.code in ROW_FILTERS:
         satisfied = _map_distinct_values(column, obligation, build_row_filter(obligation, values))
     elif obligation.code == PSEUDONYM and _is_text(column.type):
-        satisfied = pc.match_substring_regex(column.cast(pa.large_string()), f"^({_PSEUDONYM.pattern})?$")
+        return _has_only_pseudonyms(column.cast(pa.large_string()))
     elif column.null_count == len(column):
         return True
     else:
