@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
@@ -142,6 +143,8 @@ def export(
     With --recipient or --all, the exports and their settings come from the node. See docs/recipients.md.
     """
     require_tables_extra()
+    # Arrow imports NumPy, whose idle OpenBLAS threads would otherwise busy-wait.
+    os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     from comity.steps.export.attempts import ExportAttempt
     from comity.steps.export.options import ExportOptions
     from comity.steps.tables.formats import CsvSettings
