@@ -264,6 +264,7 @@ TABLES: Final = {
     "file_checks": TableRetentionRule(),
     "version_relations": TableRetentionRule(),
     "untraced_builds": TableRetentionRule(),
+    "hook_targets": TableRetentionRule(),
     # Metadata about the store itself
     "facts": TableRetentionRule("renewed", new_key="changes"),
     "cursors": TableRetentionRule(),

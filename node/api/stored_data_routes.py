@@ -31,6 +31,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.derived_state.automation_credentials import get_default_environment
 from comity.node.derived_state.descriptions import save_description
+from comity.node.derived_state.hook_targets import list_hook_targets, save_hook_targets
 from comity.node.derived_state.inspected_relations import collect_known_relations
 from comity.node.derived_state.model_lineage import find_model_lineage, save_model_lineage
 from comity.node.derived_state.record_gaps import list_overwritten_assets
@@ -137,6 +138,7 @@ async def find_relations(at: NodeContextParam, body: RelationsRequest) -> Respon
     if body.defined:
         response.column_classes.extend(await at.service.call(_list_column_classes, at.core))
         response = await at.service.call(index.add_project_history, response)
+        response.hook_targets.update(await at.service.call(list_hook_targets, at.core, realm))
         response.overwritten.extend(
             await at.service.call(list_overwritten_assets, at.core, body.defined, realm)
         )
@@ -173,16 +175,18 @@ def _list_column_classes(core: CoalitionCore) -> list[str]:
 
 @routes.post("/model-lineage", list[ModelLineage])
 async def exchange_model_lineage(at: NodeContextParam, body: ModelLineageRequest) -> Response:
-    """Save and look up dbt models' column lineage, and save assets' descriptions and untraced builds."""
+    """Save and look up dbt models' column lineage, and save assets' descriptions and untraced writes."""
     await at.authorize_assets()
     _require_request_size(body.assets)
     _require_request_size(body.traced)
     _require_request_size(body.descriptions)
-    if body.untraced:
-        _require_request_size(list(body.untraced))
+    if body.untraced or body.hook_targets:
+        _require_request_size([*body.untraced, *body.hook_targets])
         await at.authorize_request(intent := parse_hex_id(body.intent, "intent"))
         for name, build in body.untraced.items():
             await at.service.call(save_untraced_build, at.core, intent, name, build)
+        if body.hook_targets:
+            await at.service.call(save_hook_targets, at.core, intent, body.hook_targets)
     realm = await at.service.call(get_default_environment, at.core)
 
     def save(entry: ModelLineage | AssetDescription) -> None:

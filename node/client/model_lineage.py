@@ -70,6 +70,8 @@ class ModelLineageRequest:
     intent: str = ""
     untraced: dict[str, UntracedBuild] = field(default_factory=dict[str, UntracedBuild])
     """Builds of the outputs of `intent`, by asset name. These are saved in any environment."""
+    hook_targets: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
+    """To add to `RelationsResponse.hook_targets`, in the environment of `intent`."""
 
 
 def _iter_batches[T](items: Iterable[T]) -> Iterator[list[T]]:
@@ -111,6 +113,10 @@ class ModelLineageClient(DerivedClient):
 
     def report_untraced_builds(self, intent: str, builds: dict[str, UntracedBuild]) -> None:
         self._send(ModelLineageRequest(intent=intent, untraced=builds))
+
+    def report_hook_targets(self, intent: str, targets: dict[str, list[str]]) -> None:
+        for batch in _iter_batches(targets.items()):
+            self._send(ModelLineageRequest(intent=intent, hook_targets=dict(batch)))
 
     def save_descriptions(self, descriptions: Iterable[AssetDescription], realm: str) -> None:
         for batch in _iter_batches(map(_fit_description, descriptions)):

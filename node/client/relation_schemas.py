@@ -182,6 +182,8 @@ class RelationsResponse:
     """The hex keys of the column names and patterns that the policies make personal in any `defined` asset."""
     untraced_keys: dict[str, str] = field(default_factory=dict[str, str])
     """If the request has `defined` assets, the `untraced_keys` of the builds that have any, by dbt's unique ID."""
+    hook_targets: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
+    """If the request has `defined` assets, the dbt nodes that other nodes' hooks have written, with their inputs."""
     overwritten: list[str] = field(default_factory=list[str])
     """The `defined` assets whose latest build was stored but not recorded."""
     unrecorded: dict[str, UnrecordedBuilds] = field(default_factory=dict[str, UnrecordedBuilds])

@@ -141,6 +141,8 @@ class RelationBuild:
     """For an export, dbt's unique IDs for the nodes that its model reads."""
     untraced_keys: str | None = None
     """If the rows passed through code that Comity can't trace, the hex keys of the personal columns upstream."""
+    ends_hook_writes: bool = False
+    """Whether other nodes' hooks once wrote the table, but no longer do, and this build has accounted for its rows."""
     view_definition: str = ""
     """For a view, a digest of the query that the database stores, if that is known."""
 

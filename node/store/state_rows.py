@@ -308,6 +308,15 @@ class UntracedBuildRow(NodeRow, frozen=True):
     build: bytes
 
 
+class HookTargetRow(NodeRow, frozen=True):
+    """A dbt node that other nodes' hooks write, and their inputs as JSON. See `node/derived_state/hook_targets.py`."""
+
+    table = "hook_targets"
+    realm: str
+    node: str
+    inputs: bytes
+
+
 class DescriptionRow(NodeRow, frozen=True):
     """The latest `AssetDescription` of an asset, as JSON. See `node/derived_state/descriptions.py`."""
 

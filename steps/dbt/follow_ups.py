@@ -62,12 +62,14 @@ class FollowUpRequest:
     If `traced` has models, keyed by unique ID, the step first requests a follow-up decision with their sources.
     `changed_views` has the current content of the views that the step must record again before any model is built,
     with sources before their readers. `untraced` has the builds to report to the node, by their models' unique IDs.
+    `hook_targets` is as in `ModelLineageRequest`.
     """
 
     revision: int
     traced: SourcesByModel
     changed_views: list[ModelResult] = field(default_factory=list[ModelResult])
     untraced: dict[str, UntracedBuild] = field(default_factory=dict[str, UntracedBuild])
+    hook_targets: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
 
 
 @dataclass(frozen=True, slots=True)

@@ -78,6 +78,7 @@ from comity.steps.dbt.stored_failures import find_failure_tables
 from comity.steps.dbt.undeclared_exports import UndeclaredExports
 from comity.steps.dbt.unrecorded_rows import (
     describe_retained_classes,
+    has_personal_column,
     may_retain_unrecorded_rows,
     require_unrecorded_classes,
 )
@@ -195,11 +196,25 @@ class PermitEnforcer:
             if model in self._states:
                 self._states[model].failure_tables[:] = tables
 
+    def announce_hook_targets(self) -> None:
+        """Tell the node which tables the project's hooks write, or else stop every model, and with it its hooks."""
+        if self._states and (targets := self._untraced.list_new_hook_targets()):
+            request = FollowUpRequest(self._plan.revision, {}, hook_targets=targets)
+            self._plan.stopped.update(self._report_writes(request, self._states))
+
+    def _report_writes(self, request: FollowUpRequest, models: Iterable[str]) -> dict[str, CodedReason]:
+        """Send a request to the step, and return the causes that stop models, as it does if the request fails."""
+        if self._follow_up is None:
+            return dict.fromkeys(models, _NO_CHANNEL)
+        response = self._follow_up(request)
+        return response.stopped if response else dict.fromkeys(models, _STEP_ENDED)
+
     def check_selection(self, manifest: Any, selected: Mapping[str, Relation]) -> str:
         """Return a message if the selected models must not be built with this target, or else an empty string."""
         self.load_manifest(manifest)
         models = sorted(selected.keys() & self._states.keys())
         self._results.append_selected_models(models)
+        self.announce_hook_targets()
         if not (problem := self._rules.find_destination_problem(selected[model] for model in models)):
             return ""
         for model in models:
@@ -285,10 +300,8 @@ class PermitEnforcer:
         self._untraced_builds[model] = build
 
     def _send_untraced_build(self, model: DbtModel, build: UntracedBuild) -> CodedReason | None:
-        if self._follow_up is None:
-            return _NO_CHANNEL
-        response = self._follow_up(FollowUpRequest(self._plan.revision, {}, untraced={model.id: build}))
-        return response.stopped.get(model.id) if response else _STEP_ENDED
+        request = FollowUpRequest(self._plan.revision, {}, untraced={model.id: build})
+        return self._report_writes(request, [model.id]).get(model.id)
 
     def _check_reused_table(self, model: DbtModel) -> None:
         try:
@@ -758,7 +771,16 @@ class PermitEnforcer:
     def _explain_retained_classes(self, model: DbtModel, cause: CodedReason) -> str:
         if cause.code != "personal_kept":
             return ""
-        return describe_retained_classes(self._graph, find_dbt_ancestors(self._graph, [model.id]))
+        ancestors = find_dbt_ancestors(self._graph, [model.id])
+        with self._lock:
+            results = dict(self._results.read_latest())
+        # A model that was just built without any personal column can't be the cause.
+        for key in ancestors & results.keys() & self._plan.models.keys():
+            if not results[key].problem and not has_personal_column(
+                results[key].columns, self._plan.models[key]
+            ):
+                ancestors.remove(key)
+        return describe_retained_classes(self._graph, ancestors)
 
     def _record_refusal(self, model: DbtModel, cause: CodedReason, *more: str) -> Exception:
         asset = self._plan.models[model.id].asset

@@ -25,7 +25,7 @@ from comity.node.client import (
     SourceManifest,
     StepRequest,
 )
-from comity.node.client.model_lineage import ModelLineage, ModelLineageClient, UntracedBuild
+from comity.node.client.model_lineage import ModelLineage, ModelLineageClient
 from comity.node.client.permit_values import PermitValues
 from comity.node.client.relation_schemas import InputRelation, RelationsRequest, RelationsResponse
 from comity.node.client.stored_data_client import fetch_relations
@@ -221,8 +221,8 @@ class StepPlan:
             failed = self._request_decision(step, log, request.traced) if request.traced else {}
             if request.changed_views:
                 failed |= self._cite_current_views(step, log, request.changed_views)
-            if request.untraced:
-                failed |= self._report_untraced_builds(step, request.untraced)
+            if request.untraced or request.hook_targets:
+                failed |= self._report_untraced_writes(step, request)
             if request.revision == self.plan.revision:
                 return FollowUpResponse(request.revision, stopped=failed)
             models: dict[str, PermittedOutput] = {}
@@ -232,16 +232,22 @@ class StepPlan:
             values = next((output.values for output in step.list_unrecorded_outputs().values()), None)
             return FollowUpResponse(self.plan.revision, models, self.plan.stopped | failed, values)
 
-    def _report_untraced_builds(
-        self, step: StepLifecycle, builds: dict[str, UntracedBuild]
+    def _report_untraced_writes(
+        self, step: StepLifecycle, request: FollowUpRequest
     ) -> dict[str, CodedReason]:
-        """Pass builds on to the node, and return the models that must stop because that has failed."""
-        by_name = {name: builds[model] for name, model in self.ids.items() if model in builds}
+        """Tell the node what dbt is about to write, and return the models that must stop because that has failed."""
+        client = ModelLineageClient(step.client)
+        builds = {name: request.untraced[key] for name, key in self.ids.items() if key in request.untraced}
         try:
-            ModelLineageClient(step.client).report_untraced_builds(step.response.intent, by_name)
+            client.report_hook_targets(step.response.intent, request.hook_targets)
+            if builds:
+                client.report_untraced_builds(step.response.intent, builds)
         except NodeError as exc:
-            error = translate_node_error(StepRefused, "Cannot report the start of the model's build", exc)
-            return dict.fromkeys(builds, CodedReason("restriction_not_enforceable", message=str(error)))
+            error = translate_node_error(StepRefused, "Cannot report the start of the build", exc)
+            return dict.fromkeys(
+                request.untraced or self.plan.models,
+                CodedReason("restriction_not_enforceable", message=str(error)),
+            )
         return {}
 
     def _cite_current_views(

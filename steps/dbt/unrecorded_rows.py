@@ -14,6 +14,7 @@ from comity.libraries.sql_tracing.dbt_support import STANDARD_MATERIALIZATIONS
 from comity.node.client import CodedReason, ColumnAnnotationSpec, PermittedOutput
 from comity.node.client.problems import format_truncated_list
 from comity.node.client.relation_schemas import UnrecordedBuilds
+from comity.protocol.decision_inputs.column_classes import PERSONAL
 from comity.steps.dbt.built_relation import open_relation
 from comity.steps.dbt.lost_classes import UndeclaredSourcesError
 from comity.steps.dbt.model import DbtModel
@@ -53,6 +54,17 @@ def require_unrecorded_classes(model: DbtModel, permitted: PermittedOutput, buil
             f" that they had in that build: {listed}."
         )
         raise UndeclaredSourcesError(CodedReason("columns_undeclared", message=message), columns)
+
+
+def has_personal_column(columns: Iterable[str], permitted: PermittedOutput) -> bool:
+    """Check whether a permit may give any of a model's columns the class `personal`."""
+    # A permit that lists its columns doesn't show their classes.
+    if permitted.columns:
+        return True
+    keys = split_column_keys(
+        "".join(entry.made for entry in permitted.classed if entry.column_class == PERSONAL)
+    )
+    return any(keys & {"", *compute_matching_hex_keys(column)} for column in columns)
 
 
 def describe_retained_classes(graph: Mapping[str, Any], models: Iterable[str]) -> str:

@@ -45,14 +45,18 @@ class UntracedModels:
 
     Args:
         manifest: The project in the format of `manifest.json`.
+        remembered: The tables that other nodes' hooks wrote in earlier commands, with the nodes that those could read.
 
     Attributes:
         inputs: For each untraced node, the nodes that its untraced code can read.
         renamed: For each table, the old and new names of the columns that hooks rename.
         shared: The tables that the hooks of other nodes write, possibly after the table's own build.
+        hook_targets: Those of them whose hooks are still in the project, with the nodes that they can read.
     """
 
-    def __init__(self, manifest: Mapping[str, Any]) -> None:
+    def __init__(
+        self, manifest: Mapping[str, Any], remembered: Mapping[str, Iterable[str]] | None = None
+    ) -> None:
         self._manifest = manifest
         self.tables: dict[str, Any] = {
             key: node for key, node in manifest["nodes"].items() if _is_table(node)
@@ -93,6 +97,11 @@ class UntracedModels:
                 self._read_hook(node, hook)
         if self._stored or any(self._created.values()):
             self._add_readers_of_created_objects()
+        self.hook_targets = {key: set(self.inputs[key]) for key in self.shared & self.inputs.keys()}
+        for key, readable in (remembered or {}).items():
+            if key in self.tables:
+                self.shared.add(key)
+                self._add(key, self.tables.keys() & readable)
 
     def list_inputs(self, keys: Iterable[str]) -> set[str]:
         """Return the nodes that the untraced code of some nodes can read."""

@@ -62,7 +62,13 @@ class UntracedValues:
 
     @cached_property
     def _untraced(self) -> UntracedModels:
-        return UntracedModels(describe_manifest(self._manifest))
+        return UntracedModels(describe_manifest(self._manifest), self._plan.relations.hook_targets)
+
+    def list_new_hook_targets(self) -> dict[str, list[str]]:
+        """Return the tables that other nodes' hooks write, with their inputs, unless the node already knows them."""
+        known = self._plan.relations.hook_targets
+        targets = self._untraced.hook_targets.items()
+        return {key: sorted(inputs) for key, inputs in targets if not inputs.issubset(known.get(key, ()))}
 
     def _list_upstream(self, key: str) -> set[str]:
         return find_dbt_ancestors(self._manifest.flat_graph, [key])
@@ -113,7 +119,13 @@ class UntracedValues:
         if result.build is None:
             return result
         parents = sorted(model.parents) if self._plan.roles.get(model.id) == "export" else []
-        build = replace(result.build, untraced_keys=self._marked.get(model.id), parents=parents)
+        was_written = model.id in self._plan.relations.hook_targets
+        build = replace(
+            result.build,
+            untraced_keys=self._marked.get(model.id),
+            parents=parents,
+            ends_hook_writes=was_written and model.id not in self._untraced.hook_targets,
+        )
         return replace(result, build=build)
 
     def require_clean_query(self, model: DbtModel, permitted: PermittedOutput) -> None:

@@ -94,6 +94,7 @@ def start_models(task: DbtTask, step: StepLifecycle, models: DbtModels) -> None:
     if problem := check_parsed_manifest(enforcer, task.manifest):
         raise build_refusal(CodedReason("context_drifted", message=problem))
     enforcer.load_manifest(task.manifest)
+    enforcer.announce_hook_targets()
     disable_continue_on_error(task.manifest, task.relations)
     install_enforcement_hooks(enforcer)
     watch_hooks(models.plan, partial(report_hook_effects, step, models.plan))

@@ -12,6 +12,7 @@ from typing import Final
 
 from comity.libraries.sql_tracing.dbt_manifest import find_dbt_ancestors
 from comity.node.client.column_schemas import ColumnClassesRequest
+from comity.node.client.relation_schemas import RelationsRequest
 from comity.protocol.decision_inputs.column_classes import PERSONAL
 from comity.steps.dbt.untraced_models import UNTRACED_CODE, UntracedModels
 from comity.steps.stored_data.project import StoredProject
@@ -21,6 +22,10 @@ _REASON: Final = (
     f"Only a build can detect whether {UNTRACED_CODE} has copied personal values into it."
     " Materialize the asset again."
 )
+
+
+def _fetch_hook_targets(project: StoredProject, name: str) -> dict[str, list[str]]:
+    return project.client.find_relations(RelationsRequest(defined=[name])).hook_targets
 
 
 def explain_possible_copies(project: StoredProject, names: Iterable[str]) -> dict[str, str]:
@@ -37,7 +42,7 @@ def explain_possible_copies(project: StoredProject, names: Iterable[str]) -> dic
     for name in project.dbt.assets.keys() & names:
         manifest = project.get_dbt_manifest(name)
         if id(manifest) not in by_manifest:
-            by_manifest[id(manifest)] = UntracedModels(manifest)
+            by_manifest[id(manifest)] = UntracedModels(manifest, _fetch_hook_targets(project, name))
         upstream = find_dbt_ancestors(manifest, [project.dbt.assets[name].id])
         if not (readable := by_manifest[id(manifest)].list_inputs(upstream)):
             continue

@@ -19,7 +19,7 @@ from comity.node.derived_state.versions import get_version_record
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.outage_files import invalidate_on_error
 from comity.node.node_dir.private_files import append_to_file, write_file
-from comity.node.store.state_rows import RelationRow, UntracedBuildRow, VersionRelationRow
+from comity.node.store.state_rows import HookTargetRow, RelationRow, UntracedBuildRow, VersionRelationRow
 from comity.protocol.serialization.name_escaping import AssetName
 
 
@@ -40,6 +40,8 @@ def remember_build(core: CoalitionCore, home: NodeDirectory, version_id: bytes, 
         # The version has accounted for the builds before it.
         for untraced in state.find_all(UntracedBuildRow, realm, body.asset):
             state.delete(UntracedBuildRow, realm, body.asset, untraced.name)
+        if build.ends_hook_writes:
+            state.delete(HookTargetRow, realm, build.model)
         for relation in (*build.other_relations, build.relation):
             is_measured = relation is build.relation
             stored = replace(

@@ -8,6 +8,7 @@ import pytest
 
 from comity.node.api import leases
 from comity.node.client.column_schemas import ColumnClassesRequest
+from comity.node.client.relation_schemas import RelationsRequest
 from comity.node.client.stored_data_schemas import INSPECTION_LABELS, get_inspection_label
 from dbt_locations import build_dbt_definitions
 from dbt_processes import DBT, run_dbt
@@ -257,6 +258,40 @@ def test_rows_of_a_hook_cannot_be_kept_without_the_table_that_it_read(project):
     project.write(history="{{ config(materialized='incremental') }} select 0 as id, 'north' as area")
 
     project.dbt("build").expect(1, history="error")
+
+
+@pytest.mark.parametrize("runner", ["command", "dagster"])
+def test_values_that_another_models_hook_has_copied_outlast_the_hook(project, runner):
+    # The hook's table has no other connection to the personal data.
+    history = "{{ config(materialized='incremental') }} select 1 as id, 'north' as area"
+    project.write(history=history + " {% if is_incremental() %} where false {% endif %}")
+    project.dbt("build").expect(0)
+    exported = project.query("from feed")
+    copy = "update history set area = email from customers where customers.id = history.id"
+    project.write(fixup=select("customers", post_hook=copy))
+    if runner == "command":
+        project.dbt("run", "--select", "fixup").expect(0)
+    else:
+        assert project.materialize("build", exclude="history feed").success
+    (project.folder / "models/fixup.sql").unlink()
+
+    project.node.comity("adopt", "history", "--dbt", project.folder, status=1)
+    project.dbt("build").expect(1, history="success", feed="error")
+
+    assert is_area_personal(project)
+    assert project.query("from feed") == exported
+    assert not project.node.bridge.find_relations(RelationsRequest(defined=["history"])).hook_targets
+
+
+def test_refusal_does_not_blame_an_incremental_model_without_personal_columns(project):
+    write_history(project)
+    customers = "{{ ref('customers') }}"
+    query = f"select id, {LEAK} as area from {{{{ ref('history') }}}} join {customers} using (id)"
+    project.write(feed="{{ config(materialized='table') }} " + query)
+
+    output = project.dbt("build").expect(1, history="success", feed="error").output
+
+    assert "full_refresh" not in output
 
 
 def test_why_distinguishes_a_refused_export_from_a_failed_one(project):
