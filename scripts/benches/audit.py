@@ -1,7 +1,7 @@
 """Measure time and memory of `comity audit` over many decisions in the store of one node.
 
-Four organizations have a node each. The decisions are written directly into the store of the first one. The floor is
-the time in which SQLite copies that store.
+Four organizations have a node each. The decisions are written directly into the store of the first one. There are
+two floors: a process that hashes, decodes, and writes out every record, and the time in which SQLite copies the store.
 """
 
 from __future__ import annotations
@@ -53,6 +53,16 @@ def measure_audit_command(home: Path, out: Path, rows: int) -> tuple[float, floa
     return elapsed_s, read_children_cpu_s() - cpu_before, peak_kb * 1024 / 1e6
 
 
+def measure_baseline_report(store: Path, out: Path) -> float:
+    """Run `audit_baseline.py`, and return its CPU seconds."""
+    cpu_before = read_children_cpu_s()
+    subprocess.run(
+        [sys.executable, "-P", Path(__file__).with_name("audit_baseline.py"), store, out], check=True
+    )
+    shutil.rmtree(out)
+    return read_children_cpu_s() - cpu_before
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(prog="scripts/bench audit", description=__doc__)
     parser.add_argument("--json", action="store_true", help="only the JSON line")
@@ -64,6 +74,7 @@ def main() -> None:
         "audit": [],
         "audit_cpu": [],
         "audit_mb": [],
+        "baseline_cpu": [],
         "copy": [],
         "copy_cpu": [],
     }
@@ -86,6 +97,9 @@ def main() -> None:
                 samples["copy"].append(time.perf_counter() - began)
                 samples["copy_cpu"].append(time.process_time() - cpu_before)
                 (folder / "copy").unlink()
+                samples["baseline_cpu"].append(
+                    measure_baseline_report(get_store_path(home), folder / "baseline")
+                )
                 seconds, cpu_s, mb = measure_audit_command(home.path, folder / "report", options.size)
                 samples["audit"].append(seconds)
                 samples["audit_cpu"].append(cpu_s)
@@ -97,6 +111,7 @@ def main() -> None:
     metrics = [
         build_metric("audit", medians["audit"], "s", medians["copy"]),
         build_metric("audit_cpu", medians["audit_cpu"], "s", medians["copy_cpu"]),
+        build_metric("audit_cpu_same_job", medians["audit_cpu"], "s", medians["baseline_cpu"]),
         build_metric("audit_mb", medians["audit_mb"], "MB", None),
     ]
     if not options.json:
