@@ -462,18 +462,25 @@ def _list_unclassified_columns(
     written_columns = list_columns_in_extent(group_evaluation.outcome.extent, group.columns)
     labels = get_column_labels(context.governance, group_evaluation.state.column_classes, written_columns)
     unclassified = [unescape_column_name(name) for name in labels if not labels[name] and name not in listed]
-    return unclassified[:STORED_COLUMNS_MAX]
+    # A mask removes the column's class, along with the values that had it.
+    masked = _list_masked_columns(group_evaluation.outcome)
+    return [name for name in unclassified if name.casefold() not in masked][:STORED_COLUMNS_MAX]
 
 
-def _predict_misspelled_mask(
-    core: CoalitionCore, context: EvaluationContext, group: PartitionGroup, outcome: Outcome
-) -> CodedReason | None:
-    masked = {
+def _list_masked_columns(outcome: Outcome) -> dict[str, str]:
+    """Return the names of the columns whose values would be replaced, keyed by their case-folded names."""
+    return {
         name.casefold(): name
         for obligation in outcome.obligations
         if obligation.code in REPLACEMENTS
         for name in resolve_obligation_columns(obligation.parameters)
     }
+
+
+def _predict_misspelled_mask(
+    core: CoalitionCore, context: EvaluationContext, group: PartitionGroup, outcome: Outcome
+) -> CodedReason | None:
+    masked = _list_masked_columns(outcome)
     if not masked:
         return None
     columns = list(map(unescape_column_name, group.columns))

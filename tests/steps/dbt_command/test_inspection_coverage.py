@@ -182,3 +182,15 @@ def test_first_adoption_and_inspection_pass_with_sources_in_the_default_schema(s
     output = shop.node.run_for_output("inspect", "*", "--dbt", shop.folder, status=1)
     _, report = inspect(shop, 0, "*", output.split("`")[-2])
     assert [table["table"] for table in report["unrecorded_tables"]] == ["shop.main.copy"]
+
+
+def test_audit_mode_does_not_report_a_masked_column_as_unclassified(shop):
+    entry = 'outgoing\nkeep = ["id"]\nmask = { email = "hidden" }'
+    shop.start(policy=build_policy_toml({"*/feed": entry, "*/**": "internal"}, more=CLASSES))
+    shop.write(feed="select id, email from {{ ref('customers') }}")
+    shop.node.comity("audit-mode", "start", "*/**")
+    shop.dbt("build").expect(0)
+
+    gaps = shop.node.comity("audit-mode", "report")["left_open"]
+
+    assert [gap for gap in gaps if gap["asset"].endswith("/feed")] == []
