@@ -131,6 +131,9 @@ def test_script_installs_dependencies_of_its_programs(
     )
     assert environments
     assert used & list_modules(lists) - list_modules(" ".join(environments[-1]).split()) == set()
+    # Most benchmarks import pytest through tests/support, so it can't be left to an optional environment.
+    if library_dir is not None:
+        assert "pytest" in list_modules(" ".join(environments[0]).split())
 
 
 def resolve_venv(requested_python: str, **more: str) -> subprocess.CompletedProcess[str]:
