@@ -184,6 +184,8 @@ class RelationsResponse:
     """If the request has `defined` assets, the `untraced_keys` of the builds that have any, by dbt's unique ID."""
     hook_targets: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
     """If the request has `defined` assets, the dbt nodes that other nodes' hooks have written, with their inputs."""
+    hook_written: list[str] = field(default_factory=list[str])
+    """If the request has `defined` assets, dbt's unique IDs for those that hooks have changed since their records."""
     overwritten: list[str] = field(default_factory=list[str])
     """The `defined` assets whose latest build was stored but not recorded."""
     unrecorded: dict[str, UnrecordedBuilds] = field(default_factory=dict[str, UnrecordedBuilds])

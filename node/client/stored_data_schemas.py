@@ -137,6 +137,8 @@ class RelationBuild:
     """The relations that the step built earlier under the same permit, as in a loop over the targets of tenants."""
     hook_digests: list[str] = field(default_factory=list[str])
     """Set by the node: the table's content digests after the hooks of recent dbt commands, oldest first."""
+    is_hook_written: bool = False
+    """Set by the node: whether hooks have changed the table since this build, even if it has protections."""
     parents: list[str] = field(default_factory=list[str])
     """For an export, dbt's unique IDs for the nodes that its model reads."""
     untraced_keys: str | None = None

@@ -35,17 +35,17 @@ HOOK_DIGESTS_MAX: Final = 16
 def save_hook_writes(
     core: CoalitionCore, writes: Sequence[HookWrite], realm: str, is_in_scope: Callable[[str], bool]
 ) -> None:
-    """Keep the new hash of each unprotected table that nothing but hooks had changed since its record."""
+    """Mark the written tables, and keep the new hash of each unprotected one that only hooks had changed."""
     state = core.coalitions.node_state
     for write in writes:
         row = state.find(RelationRow, realm, write.relation.key)
         if row is None or not is_in_scope(AssetName.from_id(row.asset).path):
             continue
-        build = msgspec.json.decode(row.build, type=RelationBuild)
+        build = replace(msgspec.json.decode(row.build, type=RelationBuild), is_hook_written=True)
         recorded = _get_digest(row, _find_version(core, row))
         if recorded and not build.protections and write.before in (recorded, *build.hook_digests):
             build = replace(build, hook_digests=[*build.hook_digests, write.after][-HOOK_DIGESTS_MAX:])
-            state.save(msgspec.structs.replace(row, build=msgspec.json.encode(build)))
+        state.save(msgspec.structs.replace(row, build=msgspec.json.encode(build)))
 
 
 def is_hook_digest(core: CoalitionCore, version: Version, digest: str) -> bool:

@@ -142,6 +142,8 @@ class RelationIndex:
                 if build.definition and audit_mode.covers(asset):
                     audited = RelationBuild(build.relation, build.model, definition=_UNCERTAIN_DEFINITION)
                     response.writes.append(RelationWrite(AssetName.from_id(asset).path, audited))
+                if build.is_hook_written:
+                    response.hook_written.append(build.model)
                 if build.untraced_keys is not None:
                     earlier = response.untraced_keys.get(build.model, "")
                     response.untraced_keys[build.model] = earlier + build.untraced_keys

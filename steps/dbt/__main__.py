@@ -50,6 +50,8 @@ def _run_without_permits(plan: DbtPlan, arguments: list[str]) -> None:
         require_supported_dbt()
     with suppress(ConfigError):
         require_supported_dbt()
+        if plan.predicted:
+            watch_hooks(plan)
         protect_exports(plan, plan.guard.relations if plan.guard is not None else plan.relations)
     tracer = ModelTracer(plan)
     predictor = RefusalPredictor(plan)

@@ -104,7 +104,7 @@ def request_follow_up(
     request = build_second_intent_request(complete, step.response, unrecorded, step.recorded_outputs, [])
     names = format_truncated_list(sorted(traced))
     log(
-        f"The code of {names} renames or copies classified columns. Requesting a follow-up decision.",
+        f"{names} may have renamed or copied classified columns. Requesting a follow-up decision.",
         logging.INFO,
     )
     response = request_second_decision(

@@ -555,7 +555,14 @@ class PermitEnforcer:
             cause = describe_copies(copies)
             self._declare_built_columns(model, UndeclaredSourcesError(cause, annotate_copies(copies)))
             state.warnings.append(f"{with_values.asset}: {cause.message}")
-        self._report_build(model, self._check_with_follow_ups(model))
+        content = self._check_with_follow_ups(model)
+        try:
+            # The model's pre-hooks, or another thread's hooks, have run since the check before its build.
+            self._inputs.require_unaltered_parents(model)
+        except UnwritableError as exc:
+            self._results.append_replaced_model(model.id)
+            raise self._record_refusal(model, exc.cause, _UNRECORDED_NOTE) from exc
+        self._report_build(model, content)
 
     def _check_exposing_views(
         self, model: DbtModel, undeclared: Sequence[ColumnAnnotationSpec] = (), *, has_copies: bool = False

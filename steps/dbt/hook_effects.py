@@ -28,7 +28,7 @@ from comity.steps.dbt.hook_sql import find_hook_targets, may_write
 from comity.steps.dbt.internals import get_task_adapter
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.patching import patch_method
-from comity.steps.dbt.plan import DbtPlan, ModelResult, ModelResultsFile, open_private
+from comity.steps.dbt.plan import DbtPlan, ModelResult, ModelResultsFile, TableWrite, open_private
 from comity.steps.dbt.relation_content import measure_relation
 
 if TYPE_CHECKING:
@@ -57,7 +57,8 @@ def watch_hooks(plan: DbtPlan, on_end: Callable[[], None] = lambda: None) -> Non
 
         def finish(run_hooks: Callable[[], Any], _: Mapping[str, Any]) -> None:
             run_hooks()
-            watcher.save_effects()
+            if not plan.in_audit_mode:
+                watcher.save_effects()
             on_end()
 
         # Other warehouses have neither backups, nor hashes of unrestricted models.
@@ -77,6 +78,10 @@ class _HookWatcher:
         self._results = ModelResultsFile(Path(plan.results))
         self._lock = threading.Lock()
         self._written: dict[str, _WrittenTable] = {}
+        self._altered = set(self._results.read_hook_writes())
+        """The tables that other nodes have written since their latest builds in this step."""
+        self._with_query = set[str]()
+        """The nodes that have sent their queries to the database."""
         self.tables = defaultdict[str, list[Any]](list)
         for node in manifest.nodes.values():
             if node.is_refable and not node.is_ephemeral_model and DbtModel(adapter, node, {}).is_local:
@@ -89,17 +94,31 @@ class _HookWatcher:
             return original()
         if running in self._written:
             self._written[running].is_rebuilt = True
+        if running in self._altered:
+            self._altered.discard(running)
+            self._results.append_hook_write(TableWrite(running, running))
         for model in self._iter_written_models(arguments["sql"], running):
             with self._lock:
-                if model not in self._written:
-                    result = self._results.read_latest().get(model)
-                    self._written[model] = _WrittenTable(self._hash_table(model), result)
+                self._note_write(model, running)
         return original()
+
+    def _note_write(self, model: str, running: str) -> None:
+        digest = "" if model in self._altered and model in self._written else self._hash_table(model)
+        self._altered.add(model)
+        if model not in self._written:
+            self._written[model] = _WrittenTable(digest, self._results.read_latest().get(model))
+        config = getattr(self._manifest.nodes.get(running), "config", None)
+        is_before_query = bool(getattr(config, "pre_hook", None)) and running not in self._with_query
+        self._results.append_hook_write(TableWrite(model, running, digest, is_before_query))
 
     def _iter_written_models(self, sql: str, running: str) -> Iterator[str]:
         # A model's own query writes nothing, and is slow to parse.
-        if query := getattr(self._manifest.nodes.get(running), "compiled_code", None):
+        query = getattr(self._manifest.nodes.get(running), "compiled_code", None)
+        if query and query.strip() in sql:
             sql = sql.replace(query.strip(), "select 1")
+            # Comity's checks also send the query, and may do so before the pre-hooks.
+            if may_write(sql):
+                self._with_query.add(running)
         if not may_write(sql):
             return
         for target in find_hook_targets(sql, self._adapter.type()):

@@ -16,6 +16,7 @@ from comity.node.client import InputSpec
 from comity.node.client.relation_schemas import InputRelation
 from comity.node.client.stored_data_schemas import BLOCKING_GAPS, Relation
 from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS
+from comity.steps.dbt.altered_inputs import require_unaltered_inputs
 from comity.steps.dbt.changed_views import (
     describe_changed_view,
     explain_unadoptable_view,
@@ -97,7 +98,18 @@ class InputVersions:
                 self._remember_earlier_versions(model, parent, relation)
             if not is_deferred:
                 self._require_recorded_sources(model.adapter, parent, is_exported=is_exported)
+        self.require_unaltered_parents(model)
         return warnings
+
+    def require_unaltered_parents(self, model: DbtModel) -> None:
+        """Raise `UnwritableError` if a hook in this step has changed a table that a model reads, even through views."""
+        permitted = self._plan.models.get(model.id)
+        if self._manifest is None or (
+            self._plan.is_waived and not (permitted and permitted.export is not None)
+        ):
+            return
+        tables = set(model.parents).union(*map(self._list_view_sources, model.parents))
+        require_unaltered_inputs(model, self._plan, self._manifest, tables)
 
     def list_recordable_views(self, adapter: Any, views: Iterable[str]) -> list[str]:
         """Omit the views that a new record would misdescribe. `check_parents` refuses their readers."""
@@ -211,7 +223,9 @@ class InputVersions:
         if node is None or not is_comparable or parent in self._plan.models or self._plan.is_preview:
             return
         is_filtered = any(restriction.code in LIST_FILTERS for restriction in recorded.restrictions)
-        is_in_doubt = bool(recorded.gaps) and not self._plan.is_waived
+        known = self._plan.relations
+        may_be_written = bool(recorded.gaps) or parent in known.hook_targets or parent in known.hook_written
+        is_in_doubt = may_be_written and not self._plan.is_waived
         # A view's rows change with its sources.
         if not is_filtered and (is_recorded_view(recorded) or not (is_exported or is_in_doubt)):
             return

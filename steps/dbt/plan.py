@@ -224,6 +224,22 @@ def _read_lines[T](path: Path, line_type: type[T]) -> list[T]:
         return []
 
 
+@dataclass(frozen=True, slots=True)
+class TableWrite:
+    """A statement that is about to write a model's table. Both nodes are identified by dbt's unique IDs.
+
+    Attributes:
+        writer: The node that runs the statement. If that is the table's own model, the table is being rebuilt.
+        digest: For the first write by another node since the table was built, the table's hash before that write.
+        is_before_query: Whether the statement may be a pre-hook.
+    """
+
+    table: str
+    writer: str
+    digest: str = ""
+    is_before_query: bool = False
+
+
 class ModelResultsFile:
     """The JSON Lines file in which dbt processes report the models that they built. Each line is read only once."""
 
@@ -234,6 +250,7 @@ class ModelResultsFile:
         self._lineage_path = path.with_suffix(".lineage")
         self._writes_path = path.with_suffix(".writes")
         self._replaced_models_path = path.with_suffix(".replaced")
+        self._hook_writes_path = path.with_suffix(".altered")
         self._offset = 0
         self._built: dict[str, ModelResult] = {}
 
@@ -277,6 +294,20 @@ class ModelResultsFile:
         replaced = _read_lines(self._replaced_models_path, str)
         results = self.read_latest() if replaced else {}
         return {model for model in replaced if model not in results or results[model].problem}
+
+    def append_hook_write(self, write: TableWrite) -> None:
+        with open(self._hook_writes_path, "ab", buffering=0, opener=open_private) as file:
+            file.write(msgspec.json.encode(write) + b"\n")
+
+    def read_hook_writes(self) -> dict[str, list[TableWrite]]:
+        """Return the writes by other nodes since each table's latest build, in order."""
+        by_table: dict[str, list[TableWrite]] = {}
+        for write in _read_lines(self._hook_writes_path, TableWrite):
+            if write.writer == write.table:
+                by_table.pop(write.table, None)
+            else:
+                by_table.setdefault(write.table, []).append(write)
+        return by_table
 
     def append_lineage(self, lineage: ModelLineage) -> None:
         """Record a model's traced lineage, whose `asset` is dbt's unique ID."""

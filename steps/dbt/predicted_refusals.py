@@ -280,6 +280,8 @@ class RefusalPredictor:
         self._undeclared.require_private_schemas(model, permitted)
         if self._plan.inputs:
             self._inputs.check_parents(model)
+        else:
+            self._inputs.require_unaltered_parents(model)
         if permitted.all_columns and not permitted.obligations and permitted.export is None:
             return
         with model.read_committed_state():

@@ -77,7 +77,8 @@ def describe_retained_classes(graph: Mapping[str, Any], models: Iterable[str]) -
     if not names:
         return ""
     return (
-        "An incremental model's columns keep the classes of its older rows. If the personal data came from SQL that"
-        f" you have since corrected, build that model ({format_truncated_list(names)}) once with `full_refresh=true`"
-        " in its config, and then the models downstream of it. The `--full-refresh` flag doesn't clear a class."
+        "An incremental model's columns keep the classes of its older rows. Only if `comity why MODEL.COLUMN` traces"
+        f" the class to such a model ({format_truncated_list(names)}), and you have corrected its SQL, build it once"
+        " with `full_refresh=true` in its config, and then the models downstream of it. The `--full-refresh` flag"
+        " doesn't clear a class."
     )

@@ -14,6 +14,7 @@ from comity.node.client.version_responses import DbtModelReport
 from comity.protocol.errors import ConfigError
 from comity.steps.dbt.dbt_log import log_to_dbt
 from comity.steps.dbt.exports import record_audit_mode_columns
+from comity.steps.dbt.hook_effects import watch_hooks
 from comity.steps.dbt.hook_writes import protect_exports
 from comity.steps.dbt.internals import install_build_observer
 from comity.steps.dbt.interrupts import interrupt_once
@@ -173,6 +174,8 @@ class GovernedRun:
         install_build_observer(
             partial(record_audit_mode_columns, self._models.plan, predictor), predictor.check_export_views
         )
+        if self._models.plan.predicted:
+            watch_hooks(self._models.plan)
         protect_exports(self._models.plan, known)
 
     def _check_unpermitted_models(self, get_client: Callable[[], NodeClient]) -> RelationsResponse:

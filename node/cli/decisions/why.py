@@ -495,7 +495,7 @@ def _describe_class_origin(origin: ColumnOrigin, asset: str) -> str:
         return "assigned by the policy"
     if "is_from_policy" in origin:
         # The signed request doesn't tell these apart.
-        return "either declared in the asset's definition or carried over with the rows of an earlier version"
+        return "declared in the asset's definition, given to copied values, or kept with an earlier version's rows"
     if origin["asset"] == asset and not origin["column"]:
         return "inherited from a source column that the policy classifies by name"
     source = f"column {quote_if_needed(origin['column'])} of " if origin["column"] else ""

@@ -35,7 +35,7 @@ def test_only_writes_by_hooks_to_unrestricted_models_are_accepted(shop):
         file.write(f"on-run-end: {json.dumps(hooks)}\n")
     shop.dbt("build").expect(0)
     shop.query("insert into tampered values (3)")
-    shop.dbt("run", "-s", "report").expect(0)
+    shop.dbt("--unbound-reads", "allow", "run", "-s", "report").expect(0)
 
     assets, _ = inspect(shop, 1)
     assert {name: entry["status"] for name, entry in assets.items() if entry["status"] != "matches"} == {

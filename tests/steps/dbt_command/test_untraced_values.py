@@ -385,7 +385,7 @@ def test_copy_has_its_class_in_a_seed_and_behind_a_table_that_another_hook_write
         reader=f"{select('hooked')} where exists ({select('writer')})",
     )
 
-    shop.dbt("build").expect(0)
+    shop.dbt("--unbound-reads", "allow", "build").expect(0)
 
     for table in ("seeded", "reader"):
         assert "personal_kept" in export_table(shop, table, status=1)[0]

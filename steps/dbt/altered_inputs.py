@@ -1,0 +1,33 @@
+"""Refuses a dbt model whose input a hook has changed in the same step, so that no record describes the input's rows.
+
+`steps/dbt/hook_effects.py` reports the writes. Writes in earlier steps are checked in `steps/dbt/input_versions.py`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from pathlib import Path
+from typing import Any
+
+from comity.steps.dbt.model import DbtModel
+from comity.steps.dbt.plan import DbtPlan, ModelResultsFile
+from comity.steps.dbt.relation_content import hash_model_table
+from comity.steps.tables.formats import build_unwritable_error
+
+
+def require_unaltered_inputs(model: DbtModel, plan: DbtPlan, manifest: Any, inputs: Collection[str]) -> None:
+    """Raise `UnwritableError` if a table in `inputs` no longer has the rows that it had before a hook wrote it."""
+    for table, writes in ModelResultsFile(Path(plan.results)).read_hook_writes().items():
+        # A model's own post-hooks run after it has read its inputs.
+        earlier = [write for write in writes if write.writer != model.id or write.is_before_query]
+        if table not in inputs or not earlier or not writes[0].digest:
+            continue
+        node = manifest.nodes[table]
+        content = hash_model_table(DbtModel(model.adapter, node, {}))
+        if content is None or content.digest == writes[0].digest:
+            continue
+        writer = manifest.nodes.get(earlier[0].writer)
+        hook = f"A hook or macro of {writer.name}" if writer and writer.is_refable else "A project hook"
+        problem = f"{hook} has changed {node.name}, so no record describes the rows that this model reads."
+        fix = f"Move the statement into the `post_hook` of {node.name}, and build both models."
+        raise build_unwritable_error("content_changed", problem, fix)
