@@ -52,7 +52,7 @@ INSERT INTO person_sets SELECT id + :shift, series || :feed, partition, at, is_e
     FROM person_sets WHERE id <= :days;
 INSERT INTO person_hashes SELECT person_set + :shift, hashes FROM person_hashes WHERE person_set <= :days;
 INSERT INTO person_columns SELECT CAST(:feed || ' ' || (person_set - 1) AS BLOB), name, kind, salt, key_check, people,
-    problem, person_set + :shift, spelling FROM person_columns WHERE person_set <= :days
+    problem, person_set + :shift, spelling, spelling_set + :shift, formats FROM person_columns WHERE person_set <= :days
 """
 RUN_EXPORT: Final = """
 import sys
