@@ -21,7 +21,7 @@ TYPE_ERROR_CODES: Final = ("column_not_writable", "columns_not_named")
 # The reasons quote no error or gap, which could name a column or a table that the agent may not read.
 _DATA_REASON: Final = "its data was recently not found, or did not match its record"
 _TYPE_REASON: Final = "one of its columns has a type or name that queries don't support"
-_INSPECTION_REASON: Final = "an inspection found that it was changed outside Comity"
+_INSPECTION_REASON: Final = "an inspection found that it was changed without a record"
 _GAP_REASON: Final = "it, or a table that it is a view of, may have been written after its latest record"
 
 

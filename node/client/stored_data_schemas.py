@@ -201,7 +201,7 @@ INSPECTION_LABELS: Final[dict[InspectionStatus, str]] = {
     "matches": "matches its record",
     "columns_match": "columns match (content not compared)",
     "unreadable": "could not be read",
-    "changed": "changed outside Comity",
+    "changed": "changed without a record",
     "violates": "violates the current policy",
 }
 """How each status is displayed, from best to worst. An asset has the worst status of its partitions."""

@@ -15,6 +15,14 @@ from comity.steps.dbt.relation_content import hash_model_table
 from comity.steps.tables.formats import build_unwritable_error
 
 
+def _describe_writer(node: Any) -> str:
+    if node is None or not node.is_refable:
+        return "A project hook"
+    if getattr(node, "language", "") == "python":
+        return f"The Python model {node.name}"
+    return f"A hook or macro of {node.name}"
+
+
 def require_unaltered_inputs(model: DbtModel, plan: DbtPlan, manifest: Any, inputs: Collection[str]) -> None:
     """Raise `UnwritableError` if a table in `inputs` no longer has the rows that it had before a hook wrote it."""
     for table, writes in ModelResultsFile(Path(plan.results)).read_hook_writes().items():
@@ -26,8 +34,7 @@ def require_unaltered_inputs(model: DbtModel, plan: DbtPlan, manifest: Any, inpu
         content = hash_model_table(DbtModel(model.adapter, node, {}))
         if content is None or content.digest == writes[0].digest:
             continue
-        writer = manifest.nodes.get(earlier[0].writer)
-        hook = f"A hook or macro of {writer.name}" if writer and writer.is_refable else "A project hook"
-        problem = f"{hook} has changed {node.name}, so no record describes the rows that this model reads."
+        writer = _describe_writer(manifest.nodes.get(earlier[0].writer))
+        problem = f"{writer} has changed {node.name}, so no record describes the rows that this model reads."
         fix = f"Move the statement into the `post_hook` of {node.name}, and build both models."
         raise build_unwritable_error("content_changed", problem, fix)

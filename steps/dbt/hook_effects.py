@@ -29,6 +29,7 @@ from comity.steps.dbt.internals import get_task_adapter
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.patching import patch_method
 from comity.steps.dbt.plan import DbtPlan, ModelResult, ModelResultsFile, TableWrite, open_private
+from comity.steps.dbt.python_writes import list_python_statements
 from comity.steps.dbt.relation_content import measure_relation
 
 if TYPE_CHECKING:
@@ -64,6 +65,7 @@ def watch_hooks(plan: DbtPlan, on_end: Callable[[], None] = lambda: None) -> Non
         # Other warehouses have neither backups, nor hashes of unrestricted models.
         if watcher.tables:
             patch_method(type(get_task_adapter(task).connections), "add_query", watcher.on_statement)
+            patch_method(type(get_task_adapter(task)), "submit_python_job", watcher.on_python_job)
             patch_method(type(task), "after_run", finish)
         return original()
 
@@ -97,18 +99,28 @@ class _HookWatcher:
         if running in self._altered:
             self._altered.discard(running)
             self._results.append_hook_write(TableWrite(running, running))
+        config = getattr(self._manifest.nodes.get(running), "config", None)
         for model in self._iter_written_models(arguments["sql"], running):
+            is_before_query = bool(getattr(config, "pre_hook", None)) and running not in self._with_query
             with self._lock:
-                self._note_write(model, running)
+                self._note_write(model, running, is_before_query=is_before_query)
         return original()
 
-    def _note_write(self, model: str, running: str) -> None:
+    def on_python_job(self, original: Callable[[], Any], _: Mapping[str, Any]) -> Any:
+        """Treat what a Python model may write through its session like the statements of a pre-hook."""
+        running = self._adapter.connections.get_thread_connection().name
+        node = self._manifest.nodes.get(running)
+        for sql in list_python_statements(node.raw_code) if getattr(node, "language", "") == "python" else ():
+            for model in self._iter_written_models(sql, running):
+                with self._lock:
+                    self._note_write(model, running, is_before_query=True)
+        return original()
+
+    def _note_write(self, model: str, running: str, *, is_before_query: bool) -> None:
         digest = "" if model in self._altered and model in self._written else self._hash_table(model)
         self._altered.add(model)
         if model not in self._written:
             self._written[model] = _WrittenTable(digest, self._results.read_latest().get(model))
-        config = getattr(self._manifest.nodes.get(running), "config", None)
-        is_before_query = bool(getattr(config, "pre_hook", None)) and running not in self._with_query
         self._results.append_hook_write(TableWrite(model, running, digest, is_before_query))
 
     def _iter_written_models(self, sql: str, running: str) -> Iterator[str]:

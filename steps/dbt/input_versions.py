@@ -233,6 +233,9 @@ class InputVersions:
             risk = "people whom its list excludes" if is_filtered else "data that its record doesn't describe"
             problem = f"{recorded.asset} no longer matches its record, so it may contain {risk}."
             fix = f"Select {recorded.asset} and any views of it in the same run."
+            if parent in known.hook_written:
+                fix += " Another node's hook or Python code has written it. If that is intended, move the statement"
+                fix += f" into the `post_hook` of {node.name}."
             raise build_unwritable_error("content_changed", problem, fix)
 
     def _remember_earlier_versions(self, model: DbtModel, parent: str, relation: Relation) -> None:

@@ -23,7 +23,9 @@ from comity.steps.dbt.hook_sql import (
     guess_effect,
     list_words,
     may_store_outside_tables,
+    may_write,
 )
+from comity.steps.dbt.python_writes import list_python_statements
 from comity.steps.dbt.untraced_jinja import JINJA, changes_rows, fetches_values, list_calls
 
 UNTRACED_CODE: Final = "a Python model, function, hook, macro, or custom materialization"
@@ -50,7 +52,7 @@ class UntracedModels:
     Attributes:
         inputs: For each untraced node, the nodes that its untraced code can read.
         renamed: For each table, the old and new names of the columns that hooks rename.
-        shared: The tables that the hooks of other nodes write, possibly after the table's own build.
+        shared: The tables that the hooks or Python code of other nodes write, possibly after the table's own build.
         hook_targets: Those of them whose hooks are still in the project, with the nodes that they can read.
     """
 
@@ -88,9 +90,9 @@ class UntracedModels:
         functions: dict[str, Any] = manifest.get("functions") or {}
         for key, node in functions.items():
             self._add(key, self._list_readable(node, node["raw_code"]))
-        for key, node in manifest["nodes"].items():
+        for node in manifest["nodes"].values():
             if node.get("language") == "python":
-                self._add(key, self._list_readable(node, node["raw_code"]))
+                self._read_python(node)
             if _is_table(node):
                 self._read_jinja(node)
             for hook in _list_hooks(node):
@@ -139,6 +141,18 @@ class UntracedModels:
                 texts.append(text)
                 queue.extend(list_calls(text).difference(queue))
         return texts
+
+    def _read_python(self, node: Any) -> None:
+        """Add a Python model, and the tables that it writes through its session, as if it were their hook."""
+        readable = self._list_readable(node, node["raw_code"])
+        written = {node["unique_id"]}
+        for sql in list_python_statements(node["raw_code"]):
+            for target in find_hook_targets(sql, self._adapter_type) if may_write(sql) else ():
+                if target.effect != "removes":
+                    written |= self._by_name.get(target.name, set[str]())
+        self.shared |= written - {node["unique_id"]}
+        for key in written:
+            self._add(key, readable)
 
     def _read_jinja(self, node: Any) -> None:
         """Add a node if its Jinja fetches values, or if its materialization does more than store its query."""

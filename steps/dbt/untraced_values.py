@@ -249,6 +249,10 @@ class UntracedValues:
             is_original = node.resource_type in ("source", "seed") and key not in written
             if not (key in readable or is_original) or not (table := _find_table(model.adapter, node)):
                 continue
+            # dbt lists a table before another thread has committed it, and until then no code can have read it.
+            is_concurrent = key not in upstream and (key in self._plan.models or key in self._plan.predicted)
+            if is_concurrent and model.find_table_columns(table) is None:
+                continue
             own_keys = keys | self._list_declared_keys(key)
             renamed = {new for old, new in untraced.renamed.get(key, ()) if _has_key(old, own_keys)}
             for name in model.engine.get_column_types(table):

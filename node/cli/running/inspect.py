@@ -64,7 +64,7 @@ def inspect(
     """Check that stored data still matches its records and complies with the current policy.
 
     Each asset gets one of five results: it matches its record, its columns match (the content was not compared),
-    it changed outside Comity, it violates the current policy, or it could not be read. The command exits with 1
+    it changed without a record, it violates the current policy, or it could not be read. The command exits with 1
     for the last three. No data is modified, and nothing is signed. After the command has found a change, steps that
     compare no content hash can't read that asset until you rebuild or adopt it.
 

@@ -193,7 +193,7 @@ def check_exports(page):
     )
     assert ("may be overwritten" in billing, "may be overwritten" in released) == (True, False)
     assert ("out of date" in registry, "out of date" in released) == (True, False)
-    assert "changed outside Comity" in newsletter
+    assert "changed without a record" in newsletter
     capture(page, "exports")
     page.locator("#exports a", has_text="billing").click()
     page.locator("#export .warning", has_text="audit mode").wait_for()

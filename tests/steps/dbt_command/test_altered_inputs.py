@@ -10,6 +10,12 @@ pytestmark = pytest.mark.slow
 
 CHANGE = "update areas set region = 'elsewhere'"
 AREAS = "select id, region from {{ ref('customers') }}"
+PYTHON_CHANGE = f"""
+def model(dbt, session):
+    dbt.ref("areas")
+    session.execute({CHANGE!r})
+    return session.sql("select 1 as done")
+"""
 
 
 @pytest.fixture
@@ -60,6 +66,16 @@ def test_audit_mode_predicts_the_refusal(project, runner, monkeypatch):
     entries = project.node.comity("audit-mode", "report")["observations"]
     refused = {entry["asset"].partition("/")[2] for entry in entries if entry["code"] == "content_changed"}
     assert refused == {"feed", "report"}
+
+
+def test_python_model_that_changes_a_table_is_treated_like_a_pre_hook(project):
+    (project.folder / "models/writer.py").write_text(PYTHON_CHANGE)
+    project.write(report=select("areas", materialized="table"))
+    project.dbt("build", "--exclude", "writer").expect(0)
+
+    project.dbt("build", "--select", "writer").expect(1, writer="error")
+
+    project.dbt("build", "--select", "report").expect(1, report="error")
 
 
 def test_only_a_pre_hook_that_changes_the_models_input_keeps_it_from_being_recorded(project):

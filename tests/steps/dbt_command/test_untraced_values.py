@@ -489,3 +489,25 @@ def test_local_node_does_not_adopt_a_deferred_table_that_may_have_copies(shop):
     finally:
         program = Path(sys.prefix, "bin/comity")
         subprocess.run([program, "node", "stop"], cwd=shop.folder, env=os.environ | local, check=False)
+
+
+PYTHON_WRITER = """
+def model(dbt, session):
+    dbt.source("crm", "people")
+    session.execute("update hooked set plan = last_name from raw.people where people.id = hooked.id")
+    return session.sql("select 1 as done")
+"""
+
+
+def test_values_that_a_python_model_wrote_to_another_table_outlast_the_model(shop):
+    start(shop, "feed")
+    query = f"select id, plan from {PEOPLE} {{% if is_incremental() %}} where false {{% endif %}}"
+    shop.write(hooked=configure(query, materialized="incremental"), feed=select("hooked"))
+    shop.dbt("run").expect(0)
+    (shop.folder / "models/writer.py").write_text(PYTHON_WRITER)
+    shop.dbt("run", "-s", "writer").expect(0)
+    (shop.folder / "models/writer.py").unlink()
+
+    shop.dbt("run").expect(1, hooked="success", feed="error")
+
+    assert list_leaking_tables(shop) == {"hooked"}
