@@ -23,7 +23,7 @@ from comity.node.client.stored_data_schemas import EXPORT_PROTECTION
 from comity.protocol.decision_inputs.column_classes import PERSONAL, PLAIN
 from comity.protocol.decision_inputs.setting_names import get_setting_name
 from comity.steps.dbt.model import DbtModel
-from comity.steps.dbt.plan import DbtPlan
+from comity.steps.dbt.plan import DbtPlan, ModelResultsFile
 from comity.steps.dbt.record_comparison import compare_with_record
 from comity.steps.dbt.relation_content import hash_model_table
 from comity.steps.dbt.relation_rules import RelationRules
@@ -142,6 +142,25 @@ class ExposedViews:
                 view = DbtModel(adapter, self._manifest.nodes[key], {})
                 if cause := self._check_values(view):
                     yield f"{cause.message} {_drop_view(view)}"
+
+    def check_altered_models(self, adapter: Any, results: ModelResultsFile) -> Iterator[str]:
+        """Drop the export views that show what another node has written to a table, and yield a warning for each."""
+        for key, writes in sorted(results.read_hook_writes().items()):
+            if key not in self._exports_by_model:
+                continue
+            with adapter.connection_named("comity"):
+                model = DbtModel(adapter, self._manifest.nodes[key], {})
+                content = hash_model_table(model)
+                if content is not None and content.digest == writes[0].digest:
+                    continue
+                # A selected view may have been created in this step, so that the node doesn't know it yet.
+                for export in self._exports_by_model[key]:
+                    view = DbtModel(adapter, self._manifest.nodes[export], {})
+                    if export not in self._plan.models or getattr(view.get_relation(), "type", "") != "view":
+                        continue
+                    if cause := self._check_values(view):
+                        self._unscanned.discard(export)
+                        yield f"{cause.message} {_drop_view(view)}"
 
     def list_unfinished_models(self, selected: Collection[str]) -> set[str]:
         """Return the shown models that an earlier step may have changed without a record, and that no other writes."""

@@ -251,6 +251,9 @@ class PermitEnforcer:
             adapter, failed, self._results.list_overwritten()
         ):
             log_to_dbt(warning)
+        # A write that started before a view's build may have ended after the view was checked.
+        for warning in self._exposed.check_altered_models(adapter, self._results):
+            log_to_dbt(warning)
         for warning in self._exposed.check_unbuilt_views(adapter, built):
             log_to_dbt(warning)
 

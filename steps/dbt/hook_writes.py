@@ -79,7 +79,10 @@ class _WriteCheck:
         for export, table in writes:
             results = ModelResultsFile(self._results_path)
             # A view's own check covers what was written to its tables before its build.
-            if table.unique_id != export and export in self._selected and export not in results.read_latest():
+            is_pending = (
+                export in self._selected and export not in results.list_started() | results.list_skipped()
+            )
+            if table.unique_id != export and is_pending and export not in results.read_latest():
                 continue
             cause = _explain_write(self._manifest.nodes[export], table, running, is_python=is_python)
             if export in self.enforced:

@@ -49,6 +49,13 @@ class Constraint:
     expression: str
 
 
+def _tolerate_failed_lookups(engine: Engine) -> None:
+    """Keep a query of a missing table from aborting the current DuckDB transaction, which it does since version 2."""
+    ((version, is_locked),) = engine.run("select version(), current_setting('lock_configuration')")
+    if not version.startswith("v1.") and not is_locked:
+        engine.run("set current_transaction_invalidation_policy = 'SYNTACTIC_ERRORS_DO_NOT_INVALIDATE'")
+
+
 class DbtModel:
     """A dbt model, seed, or snapshot, together with the database connection through which dbt builds it."""
 
@@ -364,6 +371,8 @@ class DbtModel:
         has_savepoint = self.dialect == "postgres" and bool(connection and connection.info.transaction_status)
         if has_savepoint:
             self.engine.run("savepoint comity_lookup")
+        elif self.dialect == "duckdb":
+            _tolerate_failed_lookups(self.engine)
         try:
             return list(self.engine.get_column_types(table))
         except Exception:  # noqa: BLE001  # each driver has its own exceptions

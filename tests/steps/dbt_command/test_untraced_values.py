@@ -511,3 +511,57 @@ def test_values_that_a_python_model_wrote_to_another_table_outlast_the_model(sho
     shop.dbt("run").expect(1, hooked="success", feed="error")
 
     assert list_leaking_tables(shop) == {"hooked"}
+
+
+def test_selected_table_that_does_not_exist_yet_gives_no_class(shop):
+    start(shop, "feed")
+    shop.query("create table later as select id, last_name from raw.people")
+    # dbt still lists the dropped table, as it lists one that another thread hasn't committed.
+    tickets = configure("select 1 as id, 'open' as plan", materialized="table", pre_hook="drop table later")
+    later = f"select id, last_name from {PEOPLE} where exists ({select('feed')})"
+    shop.write(
+        tickets=tickets,
+        feed=select("tickets", materialized="table"),
+        later=configure(later, materialized="table", post_hook="update tickets set plan = plan"),
+    )
+
+    # dbt itself then fails to replace that table.
+    shop.dbt("run").expect(1, tickets="success", feed="success")
+
+
+SLOW_PYTHON_WRITER = """
+import time
+
+
+def model(dbt, session):
+    dbt.ref("hooked")
+    dbt.source("crm", "people")
+    session.execute("create table is_running as select 1")
+    while not session.execute("from duckdb_views() where view_name = 'feed'").fetchall():
+        time.sleep(0.05)
+    session.execute("update hooked set plan = last_name from raw.people where people.id = hooked.id")
+    return session.sql("select 1 as done")
+"""
+WAITING_PYTHON_MODEL = """
+import time
+
+
+def model(dbt, session):
+    while not session.execute("from duckdb_tables() where table_name = 'is_running'").fetchall():
+        time.sleep(0.05)
+    return session.sql("select 1 as done")
+"""
+
+
+def test_export_view_is_dropped_if_a_write_that_started_before_its_build_ends_after_it(shop):
+    start(shop, "feed")
+    shop.write(
+        hooked=configure(f"select id, plan from {PEOPLE}", materialized="table"),
+        feed=f"{select('hooked', materialized='view')} where exists ({select('gate')})",
+    )
+    (shop.folder / "models/writer.py").write_text(SLOW_PYTHON_WRITER)
+    (shop.folder / "models/gate.py").write_text(WAITING_PYTHON_MODEL)
+
+    shop.dbt("run", "--threads", "4").expect(1, writer="error")
+
+    assert list_leaking_tables(shop) == {"hooked"}
