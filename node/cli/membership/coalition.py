@@ -373,7 +373,8 @@ def _join_from_file(at: CommonOptions, file: Path, fingerprint: str | None) -> N
     signing = signing.with_coalition(joined.file.coalition)
     get_running_command().home = signing.home
     unjoined = joined.unsigned_epoch
-    value = summarize_coalition_status(joined.file) | {
+    status = summarize_coalition_status(joined.file)
+    value = status | {
         "home": str(signing.home.path),
         "roots": str(signing.home.roots),
         "changed": joined.changed,
@@ -388,7 +389,7 @@ def _join_from_file(at: CommonOptions, file: Path, fingerprint: str | None) -> N
         _print_join_result(console, signing, joined, value)
         if not (console.is_brief and value["complete"]):
             print_coalition_status(console, value, suggests_join=False)
-        elif fingerprint is None and len(value["members"]) > 1:
+        elif fingerprint is None and len(status["members"]) > 1:
             print_roots_fingerprint(console, value)
         print_first_step(console, _list_steps_after_joining(signing, joined, file))
 
