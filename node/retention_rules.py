@@ -265,6 +265,7 @@ TABLES: Final = {
     "version_relations": TableRetentionRule(),
     "untraced_builds": TableRetentionRule(),
     "hook_targets": TableRetentionRule(),
+    "audited_classes": TableRetentionRule(),
     # Metadata about the store itself
     "facts": TableRetentionRule("renewed", new_key="changes"),
     "cursors": TableRetentionRule(),

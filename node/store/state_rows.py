@@ -317,6 +317,15 @@ class HookTargetRow(NodeRow, frozen=True):
     inputs: bytes
 
 
+class AuditedClassesRow(NodeRow, frozen=True):
+    """The classes of an asset's builds in audit mode, as JSON. See `node/derived_state/audited_classes.py`."""
+
+    table = "audited_classes"
+    asset: str
+    coalition: bytes
+    classes: bytes
+
+
 class DescriptionRow(NodeRow, frozen=True):
     """The latest `AssetDescription` of an asset, as JSON. See `node/derived_state/descriptions.py`."""
 

@@ -249,7 +249,8 @@ CREATE TABLE erasure_backlogs (recipient VARCHAR PRIMARY KEY, backlog BLOB)""",
     16: """
 CREATE TABLE untraced_builds (
     realm VARCHAR, asset VARCHAR, name VARCHAR, intents BLOB, build BLOB, PRIMARY KEY (realm, asset, name));
-CREATE TABLE hook_targets (realm VARCHAR, node VARCHAR, inputs BLOB, PRIMARY KEY (realm, node))""",
+CREATE TABLE hook_targets (realm VARCHAR, node VARCHAR, inputs BLOB, PRIMARY KEY (realm, node));
+CREATE TABLE audited_classes (asset VARCHAR, coalition BLOB, classes BLOB, PRIMARY KEY (asset, coalition))""",
 }
 """The table definitions, by the schema version that introduced them. Statements are separated by a semicolon at the end
 of a line.

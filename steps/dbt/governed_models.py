@@ -338,7 +338,7 @@ class PermitEnforcer:
             revision = self._plan.revision
         if problem:
             if advice := self._explain_retained_classes(model, problem):
-                problem = replace(problem, message=f"{advice} {problem.message}")
+                problem = replace(problem, message=f"{as_sentence(problem.message)} {advice}")
             self._report_problem(model.id, problem)
             notes = [_PRE_HOOKS_NOTE] if model.has_run_pre_hooks else []
             notes += filter(None, [self._untraced.drop_exposed_view(model, problem)])
@@ -796,7 +796,7 @@ class PermitEnforcer:
         asset = self._plan.models[model.id].asset
         ancestors = find_dbt_ancestors(self._graph, model.parents) if cause.code == "personal_kept" else ()
         notes = [self._states[name].outdated for name in sorted(ancestors) if name in self._states]
-        notes.append(self._explain_retained_classes(model, cause))
+        more = (*more, self._explain_retained_classes(model, cause))
         message = " ".join(
             [f"{asset}:", *filter(None, notes), as_sentence(cause.message), *filter(None, more)]
         )

@@ -11,7 +11,7 @@ from typing import Any
 
 from comity.libraries.sql_tracing.dbt_manifest import may_retain_older_rows
 from comity.libraries.sql_tracing.dbt_support import STANDARD_MATERIALIZATIONS
-from comity.node.client import CodedReason, ColumnAnnotationSpec, PermittedOutput
+from comity.node.client import CodedReason, PermittedOutput
 from comity.node.client.problems import format_truncated_list
 from comity.node.client.relation_schemas import UnrecordedBuilds
 from comity.protocol.decision_inputs.column_classes import PERSONAL
@@ -19,6 +19,7 @@ from comity.steps.dbt.built_relation import open_relation
 from comity.steps.dbt.lost_classes import UndeclaredSourcesError
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.record_comparison import compare_with_record
+from comity.steps.dbt.unrecorded_classes import find_missing_classes, format_column_classes
 from comity.steps.engines.lost_classes import compute_matching_hex_keys, split_column_keys
 
 
@@ -36,19 +37,12 @@ def may_retain_unrecorded_rows(model: DbtModel, builds: UnrecordedBuilds) -> boo
 
 def require_unrecorded_classes(model: DbtModel, permitted: PermittedOutput, builds: UnrecordedBuilds) -> None:
     """Raise `UndeclaredSourcesError` if an existing column had a class in those builds that its permit lacks."""
-    declared = {entry.column_class: split_column_keys(entry.made) for entry in permitted.classed}
-    missing = {name: set(keys) - declared.get(name, set()) for name, keys in builds.keys_by_class.items()}
-    if not any(missing.values()):
+    if not any(builds.keys_by_class.values()):
         return
     with model.read_committed_state():
         names = list(open_relation(model).names)
-    columns = list[ColumnAnnotationSpec]()
-    for column in names:
-        own_keys = {"", *compute_matching_hex_keys(column)}
-        if classes := sorted(name for name, keys in missing.items() if keys & own_keys):
-            columns.append(ColumnAnnotationSpec(column, classes))
-    if columns:
-        listed = format_truncated_list([f"`{note.name}` ({', '.join(note.classes)})" for note in columns])
+    if columns := find_missing_classes(names, permitted, builds):
+        listed = format_column_classes(columns)
         message = (
             "The table may have rows from an earlier build that has no record, so these columns need the classes"
             f" that they had in that build: {listed}."

@@ -41,7 +41,11 @@ from comity.steps.stored_data.project import (
     SelectedPartition,
     StoredProject,
 )
-from comity.steps.stored_data.untraced_adoptions import explain_possible_copies
+from comity.steps.stored_data.untraced_adoptions import (
+    explain_lost_classes,
+    explain_possible_copies,
+    fetch_unrecorded_builds,
+)
 from comity.steps.stored_data.upstream_classes import add_upstream_classes
 from comity.steps.tables.formats import UnwritableError
 
@@ -229,9 +233,13 @@ class _Adoption:
 
     def _record_permitted(self, lifecycle: StepLifecycle, partitions: Sequence[SelectedPartition]) -> None:
         contents: dict[SelectedPartition, MeasuredVersion | None] = {}
+        changed = [selected for selected in partitions if selected not in self.unchanged]
+        unrecorded = fetch_unrecorded_builds(lifecycle, changed)
         for selected in partitions:
             try:
                 output = _require_permitted(lifecycle, selected)
+                if reason := explain_lost_classes(selected, output, unrecorded.get(selected.asset.name)):
+                    raise _NotAdoptableError(reason)
                 is_later = selected.stored.needs_filter_lists(output)
                 contents[selected] = None if is_later else self._check_rows(lifecycle, selected)
             except _NotAdoptableError as exc:

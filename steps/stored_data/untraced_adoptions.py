@@ -1,4 +1,4 @@
-"""Finds the dbt models that can't be adopted, because untraced code may have copied personal values into them.
+"""Finds the dbt models that can't be adopted, because they may contain values whose classes would be lost.
 
 Only a build compares values (see `steps/dbt/untraced_values.py`). A later comparison could miss a copy, because the
 tables that the code read may have changed since.
@@ -8,20 +8,56 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from functools import cache
+from itertools import batched
 from typing import Final
 
 from comity.libraries.sql_tracing.dbt_manifest import find_dbt_ancestors
+from comity.node.client import PermittedOutput
 from comity.node.client.column_schemas import ColumnClassesRequest
-from comity.node.client.relation_schemas import RelationsRequest
+from comity.node.client.relation_schemas import RelationsRequest, UnrecordedBuilds
+from comity.node.client.stored_data_schemas import PARTITIONS_PER_REQUEST_MAX
 from comity.protocol.decision_inputs.column_classes import PERSONAL
+from comity.steps.dbt.unrecorded_classes import find_missing_classes, format_column_classes
 from comity.steps.dbt.untraced_models import UNTRACED_CODE, UntracedModels
-from comity.steps.stored_data.project import StoredProject
+from comity.steps.lifecycle.step_lifecycle import StepLifecycle
+from comity.steps.stored_data.project import SelectedPartition, StoredProject
 from comity.steps.stored_data.upstream_classes import list_with_ancestors
 
 _REASON: Final = (
     f"Only a build can detect whether {UNTRACED_CODE} has copied personal values into it."
     " Materialize the asset again."
 )
+
+
+def fetch_unrecorded_builds(
+    adoption: StepLifecycle, partitions: Iterable[SelectedPartition]
+) -> dict[str, UnrecordedBuilds]:
+    """Look up the builds without a record of the dbt models among an adoption's partitions, by asset name."""
+    names = {
+        each.asset.name for each in partitions if each.stored.dbt_relation and not each.asset.is_external
+    }
+    builds = dict[str, UnrecordedBuilds]()
+    for batch in batched(
+        sorted(names) if adoption.has_permit else (), PARTITIONS_PER_REQUEST_MAX, strict=False
+    ):
+        request = RelationsRequest(intent=adoption.response.intent, retaining=list(batch))
+        builds |= adoption.client.find_relations(request).unrecorded
+    return builds
+
+
+def explain_lost_classes(
+    selected: SelectedPartition, permitted: PermittedOutput, builds: UnrecordedBuilds | None
+) -> str:
+    """Return the reason to rebuild a model whose columns had more classes in audit mode, or an empty string."""
+    # A permit that lists its columns doesn't show their classes.
+    if builds is None or permitted.columns:
+        return ""
+    if not (missing := find_missing_classes(selected.stored.columns, permitted, builds)):
+        return ""
+    return (
+        f"It may have rows from a build in audit mode that classified {format_column_classes(missing)}. An adoption"
+        " would lose that. Materialize the asset again."
+    )
 
 
 def _fetch_hook_targets(project: StoredProject, name: str) -> dict[str, list[str]]:

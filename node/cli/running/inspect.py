@@ -89,7 +89,9 @@ def inspect(
         "purpose": purpose,
     }
     options = "".join(f" --{name} {quote_for_shell(str(value))}" for name, value in given.items() if value)
-    rebuild = "rebuild it with `comity dbt build`" if project.get("dbt") else "materialize it again"
+    rebuild = "materialize it again"
+    if project.get("dbt"):
+        rebuild = "rebuild it with `comity dbt build` (and `--full-refresh` if it is incremental)"
     print_output(report, at.as_json, lambda out: _print_inspection_report(out, report, options, rebuild))
     has_failed = any(entry["status"] in FAILED_INSPECTIONS for entry in report["assets"])
     if has_failed or (fail_on_unrecorded and report["unrecorded_tables"]):

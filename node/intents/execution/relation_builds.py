@@ -14,6 +14,7 @@ from comity.node.client.relation_schemas import RELATIONS_HEADER, RelationWrite
 from comity.node.client.stored_data_schemas import Relation, RelationBuild
 from comity.node.core.core import CoalitionCore
 from comity.node.core.node_state import NodeState
+from comity.node.derived_state.audited_classes import forget_audited_classes
 from comity.node.derived_state.automation_credentials import get_default_environment
 from comity.node.derived_state.versions import get_version_record
 from comity.node.node_dir.node_directory import NodeDirectory
@@ -40,6 +41,8 @@ def remember_build(core: CoalitionCore, home: NodeDirectory, version_id: bytes, 
         # The version has accounted for the builds before it.
         for untraced in state.find_all(UntracedBuildRow, realm, body.asset):
             state.delete(UntracedBuildRow, realm, body.asset, untraced.name)
+        if is_default:
+            forget_audited_classes(core, body.asset)
         if build.ends_hook_writes:
             state.delete(HookTargetRow, realm, build.model)
         for relation in (*build.other_relations, build.relation):

@@ -94,8 +94,7 @@ def test_retained_rows_keep_the_classes_of_a_build_without_a_record(project, run
 
     assert is_area_personal(project)
     assert project.query("from feed") == exported
-    message = project.read_messages()
-    assert message.index("full_refresh=true") < message.index("keep_personal")
+    assert "full_refresh=true" in project.read_messages()
     write_history(project, config="{{ config(full_refresh=true) }}")
     assert build(project, runner)
     assert project.query("from feed") == exported
@@ -292,6 +291,37 @@ def test_refusal_does_not_blame_an_incremental_model_without_personal_columns(pr
     output = project.dbt("build").expect(1, history="success", feed="error").output
 
     assert "full_refresh" not in output
+
+
+@pytest.mark.parametrize("write", [write_history, write_snapshot])
+def test_rows_from_audit_mode_keep_their_classes_after_the_sql_is_corrected(project, write):
+    project.node.comity("audit-mode", "start", "*/**")
+    for area in (LEAK, "region"):
+        write(project, area)
+        project.dbt("build").expect(0)
+    project.node.comity("audit-mode", "end", "*/**")
+
+    report = project.node.comity("adopt", "*", "--dbt", project.folder, "--allow-skip")
+    project.dbt("build").expect(1, history="success", feed="error")
+
+    assert "history" in report["not_adoptable"]
+    assert is_area_personal(project)
+
+
+def test_only_a_table_with_lost_classes_from_audit_mode_needs_a_full_refresh(project):
+    project.node.comity("audit-mode", "start", "*/**")
+    project.write(
+        renamed="{{ config(materialized='incremental') }} select email as login from {{ ref('customers') }}"
+    )
+    for area in (LEAK, "region"):
+        write_history(project, area)
+        project.dbt("build").expect(0)
+    project.node.comity("audit-mode", "end", "*/**")
+
+    report = project.node.comity("adopt", "*", "--dbt", project.folder, "--allow-skip")
+
+    assert set(report["not_adoptable"]) - {"feed"} == {"history"}
+    project.dbt("build", "--full-refresh").expect(0, feed="success")
 
 
 def test_why_distinguishes_a_refused_export_from_a_failed_one(project):
