@@ -44,7 +44,7 @@ def save_untraced_build(core: CoalitionCore, intent_id: bytes, name: str, build:
     """Remember a build of a step's output until the asset's next record.
 
     Raises:
-        `RequestRefusedError`: `output_not_listed` if the intent doesn't write the asset.
+        `RequestRefusedError`: `not_found` if the intent doesn't write the asset.
     """
     asset = resolve_asset_id(core, name)
     intents = list_linked_intents(core, intent_id)
@@ -56,7 +56,7 @@ def save_untraced_build(core: CoalitionCore, intent_id: bytes, name: str, build:
         row = UntracedBuildRow(intent.header.realm, asset, build.name, ids, msgspec.json.encode(build))
         core.coalitions.node_state.save(row)
         return
-    raise RequestRefusedError("output_not_listed", "The step has no such output.", 422)
+    raise RequestRefusedError("not_found", "The step has no such output.", 404)
 
 
 def may_have_unrecorded_classes(core: CoalitionCore, asset: str, realm: str) -> bool:

@@ -200,7 +200,7 @@ def test_remote_result_matches_for_shared_coalition(site, command):
 
 def test_suggested_commands_that_token_cannot_run_are_marked(site):
     for command, suggestion in (
-        ("why held", "comity coalition show"),
+        ("why held", "comity approve"),
         (
             "lineage export out/wards --out bundle --force --coalition home --verbose",
             "comity coalition roots",

@@ -199,7 +199,7 @@ def test_why_omits_causes_for_other_columns(study_harness: StudyHarness) -> None
         )
     north.materialize("released", columns=["email", "ward", "days"])
     output = north.run_for_output("why", "released.email", "--coalition", "study").partition("Intent")[0]
-    assert ("another coalition" in output, "because" in output, "[" in output) == (True, False, False)
+    assert ("other organizations" in output, "because" in output, "[" in output) == (True, False, False)
     # Each coalition drops one column. One line above their parts has both.
     first, second, *_ = north.run_for_output("why", "released").splitlines()
     assert first.startswith(f"{NORTH}/released was written without the columns email, ward: personal_column")
