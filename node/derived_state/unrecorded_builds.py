@@ -21,7 +21,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import list_linked_intents
 from comity.node.core.heads import list_effective_heads
 from comity.node.derived_state.assets import resolve_asset_id
-from comity.node.derived_state.audited_classes import iter_audited_classes
+from comity.node.derived_state.audited_classes import has_older_input, iter_audited_classes
 from comity.node.derived_state.automation_credentials import get_default_environment
 from comity.node.derived_state.relations import find_version_relation
 from comity.node.derived_state.unfinished_starts import (
@@ -87,6 +87,9 @@ def describe_unrecorded_builds(core: CoalitionCore, intent_id: bytes, asset: str
             for name, key in iter_audited_classes(core, asset):
                 realm = intent.header.realm
                 keys_by_class[name].add(key)
+            if has_older_input(core, asset):
+                realm = intent.header.realm
+                has_other_code = True
         for build in (
             _iter_unrecorded_builds(coalition, asset, intent.header.realm, linked) if sources else ()
         ):

@@ -49,6 +49,7 @@ class InputVersions:
         self._earlier: dict[str, list[InputSpec]] | None = None
         self._digests: dict[str, str] = {}
         self._comparisons: dict[str, Comparison] = {}
+        self._behind_changed_views = set[str]()
         self._ids = {name: key for key, name in plan.names.items()}
 
     def list_earlier_versions(self) -> list[InputSpec]:
@@ -120,6 +121,11 @@ class InputVersions:
                 recordable.append(view)
         return recordable
 
+    def suspect_tables_behind(self, views: Iterable[str]) -> None:
+        """Have the tables behind changed views compared with their records, because one of them may be the cause."""
+        for view in views:
+            self._behind_changed_views.update(key for key, _ in self._iter_records_behind(view))
+
     def predict_start(self, model: DbtModel) -> None:
         """In audit mode, raise `UnwritableError` if the node would refuse a model's inputs when the step starts."""
         if self._manifest is None:
@@ -143,6 +149,7 @@ class InputVersions:
                     )
         views = list_read_views(self._plan, self._manifest, model.adapter, [model.id])
         for changed in measure_changed_views(self._plan, self._manifest, model.adapter, views):
+            self.suspect_tables_behind([changed.model])
             inputs = self._plan.inputs.get(changed.model)
             recorded = inputs[0] if inputs else self._plan.view_records[self._plan.names[changed.model]]
             if reason := explain_unadoptable_view(recorded, changed):
@@ -225,6 +232,7 @@ class InputVersions:
         is_filtered = any(restriction.code in LIST_FILTERS for restriction in recorded.restrictions)
         known = self._plan.relations
         may_be_written = bool(recorded.gaps) or parent in known.hook_targets or parent in known.hook_written
+        may_be_written |= parent in self._behind_changed_views
         is_in_doubt = may_be_written and not self._plan.is_waived
         # A view's rows change with its sources.
         if not is_filtered and (is_recorded_view(recorded) or not (is_exported or is_in_doubt)):

@@ -62,14 +62,25 @@ def has_personal_column(columns: Iterable[str], permitted: PermittedOutput) -> b
 
 
 def describe_retained_classes(graph: Mapping[str, Any], models: Iterable[str]) -> str:
-    """Explain how to clear a class that only the older rows of incremental models have, if there are such models."""
+    """Explain how to clear a class that only the older rows of incremental models or snapshots have, if any."""
     names = list[str]()
+    snapshots = list[str]()
     for key in sorted(models):
         node = graph.get("nodes", {}).get(key)
         if node and node["config"].get("materialized") == "incremental" and may_retain_older_rows(graph, key):
             names.append(node["name"])
-    if not names:
-        return ""
+        elif node and node["config"].get("materialized") == "snapshot":
+            snapshots.append(node["name"])
+    advice = [_describe_incremental_fix(names)] if names else []
+    if snapshots:
+        advice.append(
+            f"If the class comes from the history of a snapshot ({format_truncated_list(snapshots)}), clear it by"
+            " dropping that table and giving the snapshot a new name."
+        )
+    return " ".join(advice)
+
+
+def _describe_incremental_fix(names: list[str]) -> str:
     return (
         "An incremental model's columns keep the classes of its older rows. Only if `comity why MODEL.COLUMN` traces"
         f" the class to such a model ({format_truncated_list(names)}), and you have corrected its SQL, build it once"

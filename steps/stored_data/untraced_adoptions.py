@@ -16,7 +16,7 @@ from comity.node.client import PermittedOutput
 from comity.node.client.column_schemas import ColumnClassesRequest
 from comity.node.client.relation_schemas import RelationsRequest, UnrecordedBuilds
 from comity.node.client.stored_data_schemas import PARTITIONS_PER_REQUEST_MAX
-from comity.protocol.decision_inputs.column_classes import PERSONAL
+from comity.protocol.decision_inputs.column_classes import PERSONAL, filter_listed_columns
 from comity.steps.dbt.unrecorded_classes import find_missing_classes, format_column_classes
 from comity.steps.dbt.untraced_models import UNTRACED_CODE, UntracedModels
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
@@ -49,10 +49,19 @@ def explain_lost_classes(
     selected: SelectedPartition, permitted: PermittedOutput, builds: UnrecordedBuilds | None
 ) -> str:
     """Return the reason to rebuild a model whose columns had more classes in audit mode, or an empty string."""
-    # A permit that lists its columns doesn't show their classes.
-    if builds is None or permitted.columns:
+    if builds is None:
         return ""
-    if not (missing := find_missing_classes(selected.stored.columns, permitted, builds)):
+    missing = find_missing_classes(selected.stored.columns, permitted, builds)
+    # A permit that lists its columns doesn't show their classes, but an export's says which may be personal.
+    if permitted.columns:
+        personal = [
+            note.name for note in missing if PERSONAL in note.classes and permitted.export is not None
+        ]
+        kept = set(permitted.filter_allowed_columns(personal)) - set(
+            filter_listed_columns(personal, permitted.exempt)
+        )
+        missing = [note for note in missing if note.name in kept]
+    if not missing:
         return ""
     return (
         f"It may have rows from a build in audit mode that classified {format_column_classes(missing)}. An adoption"

@@ -22,6 +22,8 @@ from comity.node.client.stored_data_schemas import RecordGap
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import list_effective_heads
 from comity.node.derived_state.assets import format_local_asset_name, require_governance, resolve_asset_id
+from comity.node.derived_state.audited_classes import has_older_input
+from comity.node.derived_state.automation_credentials import get_default_environment
 from comity.node.derived_state.export_entries import UNREVIEWED
 from comity.node.derived_state.exports import get_export_kind
 from comity.node.derived_state.filter_lists import find_current_list_obligations, is_filter_list
@@ -139,6 +141,11 @@ class AdoptionPlanner:
         """Explain why a dbt model's table may have classes that its current code doesn't show, or return `""`."""
         if candidate.relation is None or candidate.is_external:
             return ""
+        if self._realm == get_default_environment(self._core) and has_older_input(self._core, asset):
+            return (
+                "It was built in audit mode from a table whose older rows had other classes, so it may contain"
+                f" classified data that its code doesn't show. {_REBUILD}"
+            )
         if not may_have_unrecorded_classes(self._core, asset, self._realm):
             return ""
         return (

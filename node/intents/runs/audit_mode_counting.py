@@ -19,7 +19,7 @@ import msgspec
 from comity.attestation.evaluation.claims import list_columns_in_extent
 from comity.attestation.evaluation.evaluation_context import EvaluationContext, EvaluationFault
 from comity.attestation.evaluation.evaluator import evaluate_vote_request
-from comity.attestation.evaluation.inherited_classes import get_column_labels, unpack_column_classes
+from comity.attestation.evaluation.inherited_classes import get_column_labels
 from comity.node.client.column_schemas import ContactColumns
 from comity.node.client.misspellings import find_misspelled_mask
 from comity.node.client.problems import RequestRefusedError, format_clause
@@ -34,7 +34,6 @@ from comity.node.derived_state.audit_mode_outcomes import (
     compute_active_policy_digest,
     decode_audit_mode_outcome,
 )
-from comity.node.derived_state.audited_classes import save_audited_classes
 from comity.node.derived_state.cause_display import rank_causes_by_outcome
 from comity.node.derived_state.gap_descriptions import describe_gap
 from comity.node.derived_state.inspections import was_found_overwritten
@@ -54,6 +53,7 @@ from comity.node.intents.drafting.credentials_and_tickets import (
 )
 from comity.node.intents.drafting.drafts import is_governed, resolve_output_asset_ids
 from comity.node.intents.drafting.input_hints import format_missing_input_hint
+from comity.node.intents.runs.audited_models import save_model_classes
 from comity.node.intents.runs.launches import RETRYABLE_CODES
 from comity.node.messages.catalog import find_catalog_entry
 from comity.node.messages.coded_reasons import (
@@ -65,11 +65,10 @@ from comity.node.messages.reason_text import describe_obligation
 from comity.node.store.rows import ObservationRow
 from comity.protocol.bodies.execution import GroupEvaluation, PartitionGroup
 from comity.protocol.bodies.outcome import Outcome, OutcomeKind, merge_reasons
-from comity.protocol.decision_inputs.column_classes import PLAIN
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.decision_inputs.value_obligations import REPLACEMENTS, resolve_obligation_columns
-from comity.protocol.limits import BODY_BYTES_MAX, NAME_BYTES_MAX
-from comity.protocol.serialization.encoding import decode, encode
+from comity.protocol.limits import NAME_BYTES_MAX
+from comity.protocol.serialization.encoding import encode
 from comity.protocol.serialization.identifiers import sha256
 from comity.protocol.serialization.name_escaping import unescape_column_name
 
@@ -124,7 +123,7 @@ class AuditModeCounter:
                 asset: [AuditModeOutcome(UNGOVERNED, CodedReason(""), unclassed=declared[asset])]
                 for asset in _list_recordable_outputs(core, request)
             }
-        _save_model_classes(core, request, by_asset)
+        save_model_classes(core, request, by_asset)
         now = core.clock.now()
         recorded_at = core.clock.get_precise_time()
         policy = compute_active_policy_digest(core)
@@ -174,28 +173,6 @@ class AuditModeCounter:
         if len(self._counted) > RUNS_COUNTED_MAX:
             self._counted.popitem(last=False)
         return is_new
-
-
-def _save_model_classes(
-    core: CoalitionCore, request: StepRequest, by_asset: Mapping[str, list[AuditModeOutcome]]
-) -> None:
-    """Remember the classes of the rows that a step stores in the tables of dbt models."""
-    governance = core.record_set.get_governance()
-    models = {
-        resolve_asset_id(core, out.asset): out for out in request.outputs if out.model_code or out.keeps_rows
-    }
-    if governance is None or not models:
-        return
-    with core.coalitions.node_state.open_batch(durable=True):
-        for asset, output in models.items():
-            findings = by_asset.get(asset)
-            if not findings or not findings[0].state:
-                continue
-            state = decode(findings[0].state, GovernanceState, BODY_BYTES_MAX)
-            classes = set[tuple[str, str]]()
-            for (name, _), keys in unpack_column_classes(governance, state.column_classes).items():
-                classes.update((name, key.hex()) for key in keys if name != PLAIN)
-            save_audited_classes(core, asset, request.run, frozenset(classes), keeps_rows=output.keeps_rows)
 
 
 def _add_refusals(

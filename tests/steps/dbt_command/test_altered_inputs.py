@@ -98,3 +98,16 @@ def test_internal_model_cannot_read_what_an_earlier_commands_hook_has_changed(pr
     project.dbt("build", "--select", "report").expect(1, report="error")
 
     project.dbt("build", "--select", "areas", "report").expect(0)
+
+
+def test_view_of_an_edited_table_is_recorded_only_after_that_table(project):
+    project.write(shown=select("areas", materialized="view"), report=select("shown", materialized="table"))
+    project.dbt("build").expect(0)
+    project.query(CHANGE)
+
+    project.dbt("build", "--select", "report").expect(1, report="error")
+    project.node.comity("adopt", "areas", "--dbt", project.folder)
+    project.dbt("build", "--select", "report").expect(0)
+
+    lineage = project.node.comity("lineage", "show", "report")
+    assert project.node.get_latest_version("areas")["actuation"] in str(lineage)

@@ -304,8 +304,23 @@ def test_rows_from_audit_mode_keep_their_classes_after_the_sql_is_corrected(proj
     report = project.node.comity("adopt", "*", "--dbt", project.folder, "--allow-skip")
     project.dbt("build").expect(1, history="success", feed="error")
 
-    assert "history" in report["not_adoptable"]
+    assert {"history", "feed"} <= set(report["not_adoptable"])
     assert is_area_personal(project)
+
+
+def test_export_from_audit_mode_cannot_be_adopted_by_correcting_only_its_sql(project):
+    query = "{{ config(materialized='table') }} select id, %s as area from {{ ref('customers') }}"
+    write_history(project)
+    project.write(feed=query % LEAK)
+    project.node.comity("audit-mode", "start", "*/**")
+    project.dbt("build").expect(0)
+    project.node.comity("audit-mode", "end", "*/**")
+    project.write(feed=query % "region")
+
+    report = project.node.comity("adopt", "*", "--dbt", project.folder, "--allow-skip")
+
+    assert set(report["not_adoptable"]) == {"feed"}
+    project.dbt("build").expect(0)
 
 
 def test_only_a_table_with_lost_classes_from_audit_mode_needs_a_full_refresh(project):
