@@ -237,9 +237,6 @@ class PermitEnforcer:
             views = list_read_views(self._plan, self._manifest, adapter, readers)
             views = self._inputs.list_recordable_views(adapter, views)
             changed = measure_changed_views(self._plan, self._manifest, adapter, views)
-            self._inputs.suspect_tables_behind(view.model for view in changed)
-            recordable = self._inputs.list_recordable_views(adapter, (view.model for view in changed))
-            changed = [view for view in changed if view.model in recordable]
         if not changed:
             return
         request = FollowUpRequest(self._plan.revision, {}, changed)

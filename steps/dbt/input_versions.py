@@ -49,7 +49,6 @@ class InputVersions:
         self._earlier: dict[str, list[InputSpec]] | None = None
         self._digests: dict[str, str] = {}
         self._comparisons: dict[str, Comparison] = {}
-        self._behind_changed_views = set[str]()
         self._ids = {name: key for key, name in plan.names.items()}
 
     def list_earlier_versions(self) -> list[InputSpec]:
@@ -121,11 +120,6 @@ class InputVersions:
                 recordable.append(view)
         return recordable
 
-    def suspect_tables_behind(self, views: Iterable[str]) -> None:
-        """Have the tables behind changed views compared with their records, because one of them may be the cause."""
-        for view in views:
-            self._behind_changed_views.update(key for key, _ in self._iter_records_behind(view))
-
     def predict_start(self, model: DbtModel) -> None:
         """In audit mode, raise `UnwritableError` if the node would refuse a model's inputs when the step starts."""
         if self._manifest is None:
@@ -149,7 +143,6 @@ class InputVersions:
                     )
         views = list_read_views(self._plan, self._manifest, model.adapter, [model.id])
         for changed in measure_changed_views(self._plan, self._manifest, model.adapter, views):
-            self.suspect_tables_behind([changed.model])
             inputs = self._plan.inputs.get(changed.model)
             recorded = inputs[0] if inputs else self._plan.view_records[self._plan.names[changed.model]]
             if reason := explain_unadoptable_view(recorded, changed):
@@ -224,24 +217,21 @@ class InputVersions:
     def _require_recorded_rows(
         self, adapter: Any, parent: str, relation: Relation, recorded: InputRelation, *, is_exported: bool
     ) -> None:
-        """Refuse a changed table if it is filtered, feeds an export, or may have been written since its record."""
+        """Refuse a changed table. A waiver covers only an internal model that reads an unfiltered one."""
         node = self._manifest.nodes.get(parent)
         is_comparable = recorded.digest and recorded.relation is not None
         if node is None or not is_comparable or parent in self._plan.models or self._plan.is_preview:
             return
         is_filtered = any(restriction.code in LIST_FILTERS for restriction in recorded.restrictions)
-        known = self._plan.relations
-        may_be_written = bool(recorded.gaps) or parent in known.hook_targets or parent in known.hook_written
-        may_be_written |= parent in self._behind_changed_views
-        is_in_doubt = may_be_written and not self._plan.is_waived
+        is_waived = self._plan.is_waived and not is_exported
         # A view's rows change with its sources.
-        if not is_filtered and (is_recorded_view(recorded) or not (is_exported or is_in_doubt)):
+        if not is_filtered and (is_recorded_view(recorded) or is_waived):
             return
         if self._hash_table(adapter, node, relation) not in ("", recorded.digest):
             risk = "people whom its list excludes" if is_filtered else "data that its record doesn't describe"
             problem = f"{recorded.asset} no longer matches its record, so it may contain {risk}."
             fix = f"Select {recorded.asset} and any views of it in the same run."
-            if parent in known.hook_written:
+            if parent in self._plan.relations.hook_written:
                 fix += " Another node's hook or Python code has written it. If that is intended, move the statement"
                 fix += f" into the `post_hook` of {node.name}."
             raise build_unwritable_error("content_changed", problem, fix)

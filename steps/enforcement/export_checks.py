@@ -137,8 +137,9 @@ def validate_export_columns(names: Sequence[str], permitted: PermittedOutput) ->
     origins = permitted.export.personal if permitted.export is not None else {}
     reasons: dict[str, str] = {}
     for listed_name, origin in origins.items():
+        # A permit names only one origin for all of the columns that have a class.
         reason = (
-            f"inherits the class `personal` from {unescape_asset_names(origin)}"
+            f"inherits the class `personal` from {unescape_asset_names(origin)} or another input"
             if origin
             else "has the class `personal`"
         )

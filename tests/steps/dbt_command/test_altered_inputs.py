@@ -111,3 +111,13 @@ def test_view_of_an_edited_table_is_recorded_only_after_that_table(project):
 
     lineage = project.node.comity("lineage", "show", "report")
     assert project.node.get_latest_version("areas")["actuation"] in str(lineage)
+
+
+def test_internal_model_cannot_read_an_edited_table_without_a_waiver(project):
+    project.write(report=select("areas", materialized="table"))
+    project.dbt("build").expect(0)
+    project.query(CHANGE)
+
+    project.dbt("build", "--select", "report").expect(1, report="error")
+
+    project.dbt("--unbound-reads", "allow", "build", "--select", "report").expect(0)
