@@ -25,7 +25,12 @@ from comity.node.client.adoption_schemas import (
 from comity.node.client.descriptions import AssetDescription
 from comity.node.client.model_lineage import ModelLineage, ModelLineageRequest
 from comity.node.client.problems import RequestRefusedError, parse_hex_id
-from comity.node.client.relation_schemas import InputRelation, RelationsRequest, RelationsResponse
+from comity.node.client.relation_schemas import (
+    InputRelation,
+    RelationsRequest,
+    RelationsResponse,
+    UnrecordedBuilds,
+)
 from comity.node.client.stored_data_schemas import PARTITIONS_PER_REQUEST_MAX, PartitionName
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import resolve_asset_id
@@ -147,9 +152,13 @@ async def find_relations(at: NodeContextParam, body: RelationsRequest) -> Respon
         await at.authorize_request(intent := parse_hex_id(body.intent, "intent"))
 
         def add_unrecorded_builds(name: str) -> None:
+            recorded = index.describe_input(PartitionName(name), with_permits=False)
             if builds := describe_unrecorded_builds(at.core, intent, resolve_asset_id(at.core, name)):
-                recorded = index.describe_input(PartitionName(name), with_permits=False)
                 response.unrecorded[name] = replace(builds, recorded=recorded)
+            elif recorded is not None and recorded.digest and at.is_asset_in_scope(name, realm):
+                response.unrecorded[name] = UnrecordedBuilds(
+                    {}, has_other_code=True, recorded=recorded, is_known=False
+                )
 
         await run_generator_incrementally(
             at.service, _map_incrementally(add_unrecorded_builds, body.retaining)

@@ -150,6 +150,8 @@ class UnrecordedBuilds:
     """Those of the builds whose permits may lack a class."""
     recorded: InputRelation | None = None
     """The latest version, unless the table is partitioned or has none."""
+    is_known: bool = True
+    """Whether the node knows of any such build. If not, only a hash can reveal one, such as a run of plain dbt."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -189,4 +191,4 @@ class RelationsResponse:
     overwritten: list[str] = field(default_factory=list[str])
     """The `defined` assets whose latest build was stored but not recorded."""
     unrecorded: dict[str, UnrecordedBuilds] = field(default_factory=dict[str, UnrecordedBuilds])
-    """Those of the request's `retaining` assets that have earlier builds without a record."""
+    """Those of the request's `retaining` assets that have a hashed record, or earlier builds without a record."""

@@ -213,8 +213,8 @@ class ExposedViews:
             return None
         name = model.node.name
         message = (
-            f"The export {view.node.name} is a view of {name}, which a build has changed without a record. Its rows"
-            f" can't be checked until {name} has been built again."
+            f"The export {view.node.name} is a view of {name}, which has changed without a record since a build was"
+            f" started. Its rows can't be checked until {name} has been built again."
         )
         return CodedReason("content_changed", message=message)
 

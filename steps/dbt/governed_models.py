@@ -77,9 +77,9 @@ from comity.steps.dbt.source_files import SourceFileCheck
 from comity.steps.dbt.stored_failures import find_failure_tables
 from comity.steps.dbt.undeclared_exports import UndeclaredExports
 from comity.steps.dbt.unrecorded_rows import (
+    compare_retained_rows,
     describe_retained_classes,
     has_personal_column,
-    may_retain_unrecorded_rows,
     require_unrecorded_classes,
 )
 from comity.steps.dbt.untraced_builds import describe_untraced_build, require_known_classes
@@ -424,11 +424,13 @@ class PermitEnforcer:
         builds = self._plan.relations.unrecorded.get(self._plan.names.get(model.id, ""))
         if builds is None or state.has_checked_unrecorded_rows:
             return
-        if may_retain_unrecorded_rows(model, builds):
+        comparison = compare_retained_rows(model, builds)
+        if comparison != "same":
             if not self._plan.is_waived:
                 comparable = self._untraced.list_comparable_inputs(model)
                 require_known_classes(model, self._manifest, builds, comparable)
-            if builds.has_other_code:
+            # Anything may have changed the table, even if the node knows of a build with the same code.
+            if builds.has_other_code or comparison == "changed":
                 self._untraced.mark_overwritten(model)
             try:
                 require_unrecorded_classes(model, permitted, builds)

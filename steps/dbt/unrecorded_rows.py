@@ -18,21 +18,22 @@ from comity.protocol.decision_inputs.column_classes import PERSONAL
 from comity.steps.dbt.built_relation import open_relation
 from comity.steps.dbt.lost_classes import UndeclaredSourcesError
 from comity.steps.dbt.model import DbtModel
-from comity.steps.dbt.record_comparison import compare_with_record
+from comity.steps.dbt.record_comparison import Comparison, compare_with_record
 from comity.steps.dbt.unrecorded_classes import find_missing_classes, format_column_classes
 from comity.steps.engines.lost_classes import compute_matching_hex_keys, split_column_keys
 
 
-def may_retain_unrecorded_rows(model: DbtModel, builds: UnrecordedBuilds) -> bool:
-    """Check whether a build may keep rows of its table, unless a hash shows that all of them are recorded."""
+def compare_retained_rows(model: DbtModel, builds: UnrecordedBuilds) -> Comparison:
+    """Compare the rows that a build may keep with their record. If it keeps none, the result is `same`."""
     # A custom materialization may ignore `--full-refresh`.
     is_custom = model.materialized not in STANDARD_MATERIALIZATIONS
     if not (is_custom or model.reads_itself or model.may_add_to_existing_table()):
-        return False
+        return "same"
     relation = model.get_relation()
     if relation is None or relation.type == "view":
-        return False
-    return compare_with_record(model, builds.recorded) != "same"
+        return "same"
+    comparison = compare_with_record(model, builds.recorded)
+    return "same" if comparison == "unknown" and not builds.is_known else comparison
 
 
 def require_unrecorded_classes(model: DbtModel, permitted: PermittedOutput, builds: UnrecordedBuilds) -> None:

@@ -339,6 +339,20 @@ def test_only_a_table_with_lost_classes_from_audit_mode_needs_a_full_refresh(pro
     project.dbt("build", "--full-refresh").expect(0, feed="success")
 
 
+def test_rows_that_were_written_without_comity_are_compared_before_they_are_kept(project):
+    write_history(project)
+    project.dbt("build").expect(0)
+    project.query("delete from history where id = 1")
+    project.dbt("build").expect(0)
+    exported = project.query("from feed")
+    project.query("insert into history select id, email from customers")
+
+    project.dbt("build").expect(1, history="success", feed="error")
+
+    assert is_area_personal(project)
+    assert project.query("from feed") == exported
+
+
 def test_why_distinguishes_a_refused_export_from_a_failed_one(project):
     write_history(project)
     project.dbt("build").expect(0)
