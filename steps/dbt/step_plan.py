@@ -339,7 +339,7 @@ class StepPlan:
 
     def serve_follow_ups(self, step: StepLifecycle, log: Callable[[str, int], None]) -> None:
         """Accept requests for follow-up decisions from the dbt processes that the step starts."""
-        # Without a socket, a model that needs one fails once, because the node remembers its lineage.
+        # Without a socket, only the models that need one fail.
         with self.lock, suppress(OSError):
             if self._server is None:
                 self._server = FollowUpServer(str(self._folder / "step"), partial(self.follow_up, step, log))

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import closing
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import msgspec
 
 from comity.node.client import PermittedOutput
 from comity.node.client.permit_values import PermitValues
+from comity.steps.dbt.follow_up_channel import FollowUpServer
+from comity.steps.dbt.follow_ups import FollowUpResponse
 from comity.steps.dbt.plan import DbtPlan, ModelResult, ModelResultsFile, write_plan
 from dbt_processes import GOVERNED_DBT_COMMAND, run_dbt
 from dbt_warehouses import DbtWarehouse
@@ -51,6 +55,9 @@ class GovernedRun:
         plan = project / "plan.json"
         results = project / "results.jsonl"
         results.unlink(missing_ok=True)
+        # This stands in for a step that accepts every report, and grants no follow-up decision.
+        folder = TemporaryDirectory()
+        step = FollowUpServer(f"{folder.name}/step", lambda request: FollowUpResponse(request.revision))
         write_plan(
             plan,
             DbtPlan(
@@ -59,19 +66,21 @@ class GovernedRun:
                 str(results),
                 values,
                 with_lost_rows=list(with_lost_rows),
+                channel=step.path,
                 **fields,
             ),
         )
         arguments = (*arguments, "--log-format", "json", "--debug")
-        if warehouse:
-            result = warehouse.run_governed_dbt(plan, *arguments, cwd=project)
-        else:
-            result = run_dbt(
-                [*GOVERNED_DBT_COMMAND, str(plan), *arguments],
-                project,
-                DBT_PROFILES_DIR=str(project),
-                DBT_SEND_ANONYMOUS_USAGE_STATS="false",
-            )
+        with folder, closing(step):
+            if warehouse:
+                result = warehouse.run_governed_dbt(plan, *arguments, cwd=project)
+            else:
+                result = run_dbt(
+                    [*GOVERNED_DBT_COMMAND, str(plan), *arguments],
+                    project,
+                    DBT_PROFILES_DIR=str(project),
+                    DBT_SEND_ANONYMOUS_USAGE_STATS="false",
+                )
         self.status = result.returncode
         self.output = result.stdout.decode()
         self.built: dict[str, ModelResult] = ModelResultsFile(results).read_latest()
