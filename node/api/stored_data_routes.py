@@ -36,7 +36,7 @@ from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.derived_state.automation_credentials import get_default_environment
 from comity.node.derived_state.descriptions import save_description
-from comity.node.derived_state.hook_targets import list_hook_targets, save_hook_targets
+from comity.node.derived_state.hook_targets import find_step_environment, list_hook_targets, save_hook_targets
 from comity.node.derived_state.inspected_relations import collect_known_relations
 from comity.node.derived_state.model_lineage import find_model_lineage, save_model_lineage
 from comity.node.derived_state.record_gaps import list_overwritten_assets
@@ -189,14 +189,16 @@ async def exchange_model_lineage(at: NodeContextParam, body: ModelLineageRequest
     _require_request_size(body.assets)
     _require_request_size(body.traced)
     _require_request_size(body.descriptions)
-    if body.untraced or body.hook_targets:
-        _require_request_size([*body.untraced, *body.hook_targets])
+    _require_request_size([*body.untraced, *body.hook_targets])
+    realm = await at.service.call(get_default_environment, at.core)
+    hook_realm = realm
+    if body.intent:
         await at.authorize_request(intent := parse_hex_id(body.intent, "intent"))
+        hook_realm = await at.service.call(find_step_environment, at.core, intent)
         for name, build in body.untraced.items():
             await at.service.call(save_untraced_build, at.core, intent, name, build)
-        if body.hook_targets:
-            await at.service.call(save_hook_targets, at.core, intent, body.hook_targets)
-    realm = await at.service.call(get_default_environment, at.core)
+    if body.hook_targets:
+        await at.service.call(save_hook_targets, at.core, hook_realm, body.hook_targets)
 
     def save(entry: ModelLineage | AssetDescription) -> None:
         is_valid = entry.asset.isprintable() and len(entry.asset) <= NAME_BYTES_MAX

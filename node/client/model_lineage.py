@@ -71,7 +71,7 @@ class ModelLineageRequest:
     untraced: dict[str, UntracedBuild] = field(default_factory=dict[str, UntracedBuild])
     """Builds of the outputs of `intent`, by asset name. These are saved in any environment."""
     hook_targets: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
-    """To add to `RelationsResponse.hook_targets`, in the environment of `intent`."""
+    """To add to `RelationsResponse.hook_targets`, in the environment of `intent`, or else in the default one."""
 
 
 def _iter_batches[T](items: Iterable[T]) -> Iterator[list[T]]:

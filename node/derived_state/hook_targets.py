@@ -17,8 +17,8 @@ from comity.node.store.state_rows import HookTargetRow
 from comity.protocol.bodies.execution import Intent
 
 
-def save_hook_targets(core: CoalitionCore, intent_id: bytes, targets: Mapping[str, Iterable[str]]) -> None:
-    """Add to the nodes whose values hooks may have written to each table, in the environment of a step.
+def find_step_environment(core: CoalitionCore, intent_id: bytes) -> str:
+    """Return the environment of a step's intent.
 
     Raises:
         `RequestRefusedError`: `not_found` if the intent is unknown.
@@ -26,7 +26,11 @@ def save_hook_targets(core: CoalitionCore, intent_id: bytes, targets: Mapping[st
     intent = core.coalitions.find_core_with_record(intent_id, core).record_set.get(intent_id, Intent)
     if intent is None:
         raise RequestRefusedError("not_found", "The node has no such intent.", 404)
-    realm = intent.header.realm
+    return intent.header.realm
+
+
+def save_hook_targets(core: CoalitionCore, realm: str, targets: Mapping[str, Iterable[str]]) -> None:
+    """Add to the nodes whose values hooks may have written to each table."""
     state = core.coalitions.node_state
     with state.open_batch(durable=True):
         for node, inputs in targets.items():

@@ -251,6 +251,7 @@ class ModelResultsFile:
         self._writes_path = path.with_suffix(".writes")
         self._replaced_models_path = path.with_suffix(".replaced")
         self._hook_writes_path = path.with_suffix(".altered")
+        self._hook_targets_path = path.with_suffix(".targets")
         self._offset = 0
         self._built: dict[str, ModelResult] = {}
 
@@ -308,6 +309,15 @@ class ModelResultsFile:
             else:
                 by_table.setdefault(write.table, []).append(write)
         return by_table
+
+    def append_hook_targets(self, targets: dict[str, list[str]]) -> None:
+        """Record, in audit mode, the tables that other nodes' hooks write, with the inputs of those hooks."""
+        with open(self._hook_targets_path, "ab", buffering=0, opener=open_private) as file:
+            file.write(msgspec.json.encode(targets) + b"\n")
+
+    def read_hook_targets(self) -> dict[str, list[str]]:
+        lines = _read_lines(self._hook_targets_path, dict[str, list[str]])
+        return {table: inputs for targets in lines for table, inputs in targets.items()}
 
     def append_lineage(self, lineage: ModelLineage) -> None:
         """Record a model's traced lineage, whose `asset` is dbt's unique ID."""

@@ -195,6 +195,12 @@ class RefusalPredictor:
         self._untraced = UntracedValues(plan, manifest)
         self._tracer = ModelTracer(plan, manifest)
         self._exposed = ExposedViews(plan, manifest, self._untraced, self._self_test)
+        if manifest is not None and plan.predicted:
+            # No error may fail a build in audit mode.
+            with suppress(Exception):
+                ModelResultsFile(Path(plan.results)).append_hook_targets(
+                    self._untraced.list_new_hook_targets()
+                )
 
     def check_export_views(self, model: DbtModel) -> CodedReason | None:
         """Drop the enforced export views that expose a built model's rows, and return the model's predicted refusal."""

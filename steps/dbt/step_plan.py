@@ -209,6 +209,11 @@ class StepPlan:
     def save_lineage(self, client: NodeClient) -> bool:
         """Have the node remember what dbt has traced outside a preview, and return whether there was anything."""
         traced = {self.plan.names.get(each.asset, ""): each for each in self._results.pop_lineage()}
+        if not self.plan.is_preview:
+            # Audit mode never fails a step.
+            with suppress(NodeError):
+                reporter = ModelLineageClient(RetryingClient(client, 0.0))
+                reporter.report_hook_targets("", self._results.read_hook_targets())
         if traced and not self.plan.is_preview:
             save_model_lineage(client, self._codes, traced)
         return bool(traced)

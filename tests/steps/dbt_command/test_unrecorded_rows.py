@@ -5,6 +5,7 @@ import signal
 from uuid import uuid4
 
 import pytest
+from dagster_dbt.core import resource
 
 from comity.node.api import leases
 from comity.node.client.column_schemas import ColumnClassesRequest
@@ -351,6 +352,24 @@ def test_rows_that_were_written_without_comity_are_compared_before_they_are_kept
 
     assert is_area_personal(project)
     assert project.query("from feed") == exported
+
+
+@pytest.mark.parametrize("runner", ["command", "dagster"])
+def test_values_that_another_models_hook_copied_in_audit_mode_outlast_the_hook(project, runner, monkeypatch):
+    # `dbt --version` would check online for updates.
+    monkeypatch.setattr(resource, "check_output", lambda _: b"installed: 1.11.0", raising=False)
+    write_snapshot(project)
+    copy = "update history set area = email from customers where customers.id = history.id"
+    project.write(fixup=select("history", post_hook=copy))
+    project.node.comity("audit-mode", "start", "*/**")
+    assert project.build(runner)
+    (project.folder / "models/fixup.sql").unlink()
+    project.node.comity("audit-mode", "end", "*/**")
+
+    report = project.node.comity("adopt", "*", "--dbt", project.folder, "--allow-skip")
+    project.dbt("build", "--full-refresh").expect(1, history="success", feed="error")
+
+    assert {"history", "feed"} <= set(report["not_adoptable"])
 
 
 def test_why_distinguishes_a_refused_export_from_a_failed_one(project):
