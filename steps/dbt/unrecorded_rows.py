@@ -63,7 +63,7 @@ def has_personal_column(columns: Iterable[str], permitted: PermittedOutput) -> b
 
 
 def describe_retained_classes(graph: Mapping[str, Any], models: Iterable[str]) -> str:
-    """Explain how to clear a class that only the older rows of incremental models or snapshots have, if any."""
+    """Explain how to clear a class, including one that only the older rows of incremental models or snapshots have."""
     names = list[str]()
     snapshots = list[str]()
     for key in sorted(models):
@@ -72,7 +72,9 @@ def describe_retained_classes(graph: Mapping[str, Any], models: Iterable[str]) -
             names.append(node["name"])
         elif node and node["config"].get("materialized") == "snapshot":
             snapshots.append(node["name"])
-    advice = [_describe_incremental_fix(names)] if names else []
+    advice = ["If the personal data is a mistake, correct that model, and rebuild it with its descendants."]
+    if names:
+        advice.append(_describe_incremental_fix(names))
     if snapshots:
         advice.append(
             f"If the class comes from the history of a snapshot ({format_truncated_list(snapshots)}), clear it by"

@@ -150,7 +150,7 @@ class AdoptionPlanner:
             return ""
         return (
             "A build of it has started without recording a result, so it may contain classified data from other"
-            f" code. {_REBUILD}"
+            f" code. {_REBUILD} An incremental model may need --full-refresh."
         )
 
     def _explain_unknown_origin(
