@@ -229,7 +229,7 @@ def test_python_example_runs_without_dagster_on_local_and_production_nodes(termi
     assert not (terminal.folder / "data").exists()
 
     terminal.type(f"export COMITY_HOME={terminal.folder.parent}/home")
-    assert "comity.step" in terminal.type("comity init clinic.example")
+    assert "comity audit-mode start" in terminal.type("comity init clinic.example")
     terminal.type("comity node start")
     assert "restrict ('email', 'patient_id')" in terminal.type("python export.py")
     (terminal.folder / "again.toml").write_text(INTENT)
