@@ -10,6 +10,7 @@ import msgspec
 
 from comity.node.client.derived_client import DerivedClient
 from comity.node.client.descriptions import COLUMN_CHARS_MAX, AssetDescription
+from comity.node.client.relation_schemas import UntracedBuild
 from comity.node.client.step_schemas import ColumnAnnotationSpec
 from comity.node.client.stored_data_schemas import PARTITIONS_PER_REQUEST_MAX
 
@@ -37,25 +38,6 @@ class ModelLineage:
     query: str = ""
     tables: list[str] = field(default_factory=list[str])
     schemas: str = ""
-
-
-@dataclass(frozen=True, slots=True)
-class UntracedBuild:
-    """A build of a dbt model whose classes are known only once it has stored its rows.
-
-    Attributes:
-        name: A random name for this attempt.
-        query: The digest of the compiled SQL, or an empty string if it was traced before the build.
-        settings: The digest of the variables with which that SQL was compiled.
-        inputs: dbt's unique IDs of the nodes whose values untraced code may copy.
-        is_rejected: Whether the database has rejected the build, which then stored nothing.
-    """
-
-    name: str
-    query: str = ""
-    settings: str = ""
-    inputs: list[str] = field(default_factory=list[str])
-    is_rejected: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final, Literal, TypeAlias
 
-from comity.node.client.model_lineage import UntracedBuild
 from comity.node.client.step_schemas import CodedReason, PermittedOutput
 from comity.node.client.stored_data_schemas import GapKind, PartitionName, Relation, RelationBuild
 
@@ -136,6 +135,25 @@ class InputRelation:
         if earlier := self.find_earlier_build(relation):
             return earlier.is_equivalent
         return not (self.is_protected or self.restrictions)
+
+
+@dataclass(frozen=True, slots=True)
+class UntracedBuild:
+    """A build of a dbt model whose classes are known only once it has stored its rows.
+
+    Attributes:
+        name: A random name for this attempt.
+        query: The digest of the compiled SQL, or an empty string if it was traced before the build.
+        settings: The digest of the variables with which that SQL was compiled.
+        inputs: dbt's unique IDs of the nodes whose values untraced code may copy.
+        is_rejected: Whether the database has rejected the build, which then stored nothing.
+    """
+
+    name: str
+    query: str = ""
+    settings: str = ""
+    inputs: list[str] = field(default_factory=list[str])
+    is_rejected: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,9 +14,8 @@ import msgspec
 from comity.attestation.evaluation.claims import PermittedGroup, list_permitted_groups
 from comity.attestation.evaluation.evaluation_context import Governance
 from comity.attestation.evaluation.inherited_classes import ALL_COLUMNS_KEY, unpack_column_classes
-from comity.node.client.model_lineage import UntracedBuild
 from comity.node.client.problems import RequestRefusedError
-from comity.node.client.relation_schemas import UnrecordedBuilds
+from comity.node.client.relation_schemas import UnrecordedBuilds, UntracedBuild
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import list_linked_intents
 from comity.node.core.heads import list_effective_heads

@@ -22,9 +22,9 @@ from comity.node.client import (
     StepResponse,
 )
 from comity.node.client.column_schemas import SUPERSEDED
-from comity.node.client.model_lineage import UntracedBuild
 from comity.node.client.permit_values import PermitValues
 from comity.node.client.problems import format_truncated_list
+from comity.node.client.relation_schemas import UntracedBuild
 from comity.node.client.step_schemas import replace_column_sources
 from comity.node.client.subject_client import fetch_permit_values
 from comity.protocol.bodies.stops import MODEL_SKIPPED

@@ -14,9 +14,9 @@ from typing import Any, Final
 from comity.libraries.sql_tracing.dbt_manifest import find_dbt_ancestors
 from comity.node.client import CodedReason, ColumnAnnotationSpec, PermittedOutput
 from comity.node.client.export_schemas import ReturnedColumns
-from comity.node.client.model_lineage import UntracedBuild
 from comity.node.client.permit_values import PermitValues
 from comity.node.client.problems import format_truncated_list
+from comity.node.client.relation_schemas import UntracedBuild
 from comity.node.client.stored_data_schemas import Relation
 from comity.protocol.decision_inputs.masked_columns import clear_applied_lists
 from comity.protocol.serialization.name_escaping import AssetName

@@ -13,8 +13,7 @@ from typing import Any, Final
 import msgspec
 
 from comity.node.client import CodedReason
-from comity.node.client.model_lineage import UntracedBuild
-from comity.node.client.relation_schemas import UnrecordedBuilds
+from comity.node.client.relation_schemas import UnrecordedBuilds, UntracedBuild
 from comity.protocol.serialization.identifiers import sha256
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.model_variables import read_model_variables

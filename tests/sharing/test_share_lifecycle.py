@@ -111,7 +111,9 @@ def test_wiped_partition_is_reported_stopped_skipped_and_resumed(study, instance
     assert [request.partition_key for request in sensor(dg.build_sensor_context()).run_requests] == ["b"]
 
     version = study.release(pd.DataFrame({"key": [wiped_key]}), comity.Asset("sales", partition=wiped_key))
-    study.north.comity(*shlex.split(caplog.text.split("`comity ")[-1].partition("`")[0]))
+    # `caplog.text` would be JSON if an earlier test has configured a node's logging.
+    logged = "\n".join(caplog.messages)
+    study.north.comity(*shlex.split(logged.split("`comity ")[-1].partition("`")[0]))
     study.north.comity("invalidate", version, "--check", "wrong")
     assert (count_files(study, "sales"), read(study, "sales")) == (1, ["b"])
     assert run(study, instance, define("sales", definition), partition=wiped_key) == []

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import closing
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -55,9 +55,7 @@ class GovernedRun:
         plan = project / "plan.json"
         results = project / "results.jsonl"
         results.unlink(missing_ok=True)
-        # This stands in for a step that accepts every report, and grants no follow-up decision.
-        folder = TemporaryDirectory()
-        step = FollowUpServer(f"{folder.name}/step", lambda request: FollowUpResponse(request.revision))
+        stack = ExitStack()
         write_plan(
             plan,
             DbtPlan(
@@ -66,12 +64,12 @@ class GovernedRun:
                 str(results),
                 values,
                 with_lost_rows=list(with_lost_rows),
-                channel=step.path,
+                channel=stack.enter_context(serve_idle_step()),
                 **fields,
             ),
         )
         arguments = (*arguments, "--log-format", "json", "--debug")
-        with folder, closing(step):
+        with stack:
             if warehouse:
                 result = warehouse.run_governed_dbt(plan, *arguments, cwd=project)
             else:
@@ -98,3 +96,12 @@ class GovernedRun:
                     data["run_result"].get("message", ""),
                 )
         return node_results
+
+
+@contextmanager
+def serve_idle_step():
+    """Yield the channel of a stand-in for a step, which accepts every report and grants no follow-up decision."""
+    with TemporaryDirectory() as folder:
+        step = FollowUpServer(f"{folder}/step", lambda request: FollowUpResponse(request.revision))
+        with closing(step):
+            yield step.path

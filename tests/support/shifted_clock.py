@@ -19,6 +19,8 @@ class ShiftedClock:
         seconds = time.time
         patch.setattr(time, "time_ns", lambda: nanoseconds() + (self.day * DAY_S + self.second) * 10**9)
         patch.setattr(time, "time", lambda: seconds() + self.day * DAY_S + self.second)
+        # File times don't jump, so a node would delete an upload in progress as if it were days old.
+        patch.setattr("comity.node.node_dir.shared_files.UNRECORDED_FILE_TTL_S", float("inf"))
 
     def __setattr__(self, name: str, value: int) -> None:
         # A message that was sent before the jump would otherwise arrive days late.

@@ -142,9 +142,7 @@ def export(
 
     With --recipient or --all, the exports and their settings come from the node. See docs/recipients.md.
     """
-    require_tables_extra()
-    # Arrow imports NumPy, whose idle OpenBLAS threads would otherwise busy-wait.
-    os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+    _prepare_table_libraries()
     from comity.steps.export.attempts import ExportAttempt
     from comity.steps.export.options import ExportOptions
     from comity.steps.tables.formats import CsvSettings
@@ -359,3 +357,9 @@ def _report_delivery(job: Export, bundle: Path | None, *, as_json: bool) -> None
     )
     value |= {"bundle": str(bundle), "fingerprint": proof.fingerprint, "verify": command}
     show_lines(value, as_json, *lines, f"  {command}")
+
+
+def _prepare_table_libraries() -> None:
+    require_tables_extra()
+    # Arrow imports NumPy, whose idle OpenBLAS threads would otherwise busy-wait.
+    os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")

@@ -97,4 +97,4 @@ async def test_only_a_class_from_the_policy_is_called_assigned(temp_dir: Path) -
         await materialize_output(node, await submit_step(node, request), b"users")
         assert "personal, assigned by the policy" in await run_why(node, "users.last_name")
         assert "personal, inherited from a source column" in await run_why(node, "users.label")
-        assert "personal, either declared in" in await run_why(node, "users.tier")
+        assert "personal, declared in" in await run_why(node, "users.tier")

@@ -46,15 +46,16 @@ def test_dbt_on_spark_withholds_columns_and_small_groups(tmp_path: Path) -> None
         f"model.shop.{name}": build_permitted_output(name, ["id", "ward"], OBLIGATIONS.get(name, ()))
         for name in MODELS
     }
-    write_plan(tmp_path / "plan", DbtPlan(permits, [], str(tmp_path / "results")))
-    result = subprocess.run(
-        [sys.executable, str(Path(dbt_projects.__file__).with_name("dbt_on_spark.py")), "plan", *BEFORE],
-        cwd=tmp_path,
-        env=os.environ | {"DBT_SEND_ANONYMOUS_USAGE_STATS": "false"},
-        capture_output=True,
-        text=True,
-        check=False,
-    )
+    with dbt_projects.serve_idle_step() as channel:
+        write_plan(tmp_path / "plan", DbtPlan(permits, [], str(tmp_path / "results"), channel=channel))
+        result = subprocess.run(
+            [sys.executable, str(Path(dbt_projects.__file__).with_name("dbt_on_spark.py")), "plan", *BEFORE],
+            cwd=tmp_path,
+            env=os.environ | {"DBT_SEND_ANONYMOUS_USAGE_STATS": "false"},
+            capture_output=True,
+            text=True,
+            check=False,
+        )
     assert result.returncode == 0, result.stdout + result.stderr
     tables, digest = json.loads((tmp_path / "found.json").read_text())
     built = {

@@ -94,7 +94,7 @@ def test_filtered_model_that_was_rebuilt_without_comity_is_not_read(shop):
     assert shop.query("select id from feed") == [(2,), (3,)]
 
 
-def test_only_an_export_is_refused_if_its_parent_was_edited(shop):
+def test_readers_are_refused_if_their_parent_was_edited(shop):
     shop.write(
         staged="{{ config(materialized='table') }} select id, region from {{ ref('customers') }}",
         report=select("staged", materialized="table"),
@@ -103,7 +103,7 @@ def test_only_an_export_is_refused_if_its_parent_was_edited(shop):
     shop.dbt("build").expect(feed="success")
     shop.dbt("build", "--select", "feed").expect(feed="success")
     shop.query("update staged set region = 'edited'")
-    shop.dbt("build", "--select", "feed", "report").expect(1, feed="error", report="success")
+    shop.dbt("build", "--select", "feed", "report").expect(1, feed="error", report="error")
     shop.dbt("build", "--select", "feed", "staged").expect(feed="success")
 
 
