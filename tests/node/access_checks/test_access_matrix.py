@@ -76,6 +76,9 @@ EXPECTED = {scenario: dict(zip(COLUMNS, cells, strict=True)) for scenario, *cell
 ORDER = sorted(COLUMNS, key=lambda use: use in ("own_key", "extract", "finish", "rollback"))
 # One restore makes both conditions false. tests/sharing tries a restore that stops only the fetch.
 SCENES = [name for name in EXPECTED if name != "check_share_confirmed_after_restore"]
+# After a restore, the node would recover the records that this scene deletes from its peers.
+SCENES.remove("check_lineage_is_valid")
+SCENES.insert(SCENES.index("check_restore_is_confirmed"), "check_lineage_is_valid")
 QUICK = ("check_current_rules_not_stricter", "check_not_invalidated", "check_applied_filter_lists_current")
 
 
