@@ -76,9 +76,6 @@ EXPECTED = {scenario: dict(zip(COLUMNS, cells, strict=True)) for scenario, *cell
 ORDER = sorted(COLUMNS, key=lambda use: use in ("own_key", "extract", "finish", "rollback"))
 # One restore makes both conditions false. tests/sharing tries a restore that stops only the fetch.
 SCENES = [name for name in EXPECTED if name != "check_share_confirmed_after_restore"]
-# After a restore, the node would recover the records that this scene deletes from its peers.
-SCENES.remove("check_lineage_is_valid")
-SCENES.insert(SCENES.index("check_restore_is_confirmed"), "check_lineage_is_valid")
 QUICK = ("check_current_rules_not_stricter", "check_not_invalidated", "check_applied_filter_lists_current")
 
 
@@ -198,14 +195,20 @@ def check_sealed_if_required(clinic):
 
 
 def check_lineage_is_valid(clinic):
-    """The stores have lost the starts of the versions."""
-    north = clinic.north
-    north.stop()
-    for home in NodeDirectory(north.home).list_coalitions():
-        newest = (
-            "SELECT id FROM records WHERE kind = 'start' AND member = ? ORDER BY rowid DESC LIMIT 8 OFFSET 2"
-        )
-        execute_sql(home.store, f"DELETE FROM records WHERE id IN ({newest})", NORTH)
+    """The stores have lost the starts of the versions. So have the peers', from which the node would get them back."""
+    peers = (clinic.south, clinic.institute)
+    for member in (clinic.north, *peers):
+        member.stop()
+    newest = "SELECT id FROM records WHERE kind = 'start' AND member = ? ORDER BY rowid DESC LIMIT 8 OFFSET 2"
+    lost = []
+    for home in NodeDirectory(clinic.north.home).list_coalitions():
+        lost += execute_sql(home.store, newest, NORTH)
+    for member in (clinic.north, *peers):
+        for home in NodeDirectory(member.home).list_coalitions():
+            for (record,) in lost:
+                execute_sql(home.store, "DELETE FROM records WHERE id = ?", record)
+    for member in peers:
+        clinic.harness.start(member)
     clinic.restart()
     yield
 
