@@ -192,7 +192,7 @@ async def exchange_model_lineage(at: NodeContextParam, body: ModelLineageRequest
     _require_request_size([*body.untraced, *body.hook_targets])
     realm = await at.service.call(get_default_environment, at.core)
     hook_realm = realm
-    if body.intent:
+    if body.intent or body.untraced:
         await at.authorize_request(intent := parse_hex_id(body.intent, "intent"))
         hook_realm = await at.service.call(find_step_environment, at.core, intent)
         for name, build in body.untraced.items():
