@@ -217,7 +217,9 @@ class AuditModeStep:
             self.exports.predict_query_refusal if self.exports else None,
         )
 
-    def plan_dbt_reports(self, context: StepExecutionContext, tables: EngineTables) -> DbtModels | None:
+    def plan_dbt_reports(
+        self, context: StepExecutionContext, tables: EngineTables, *, is_production: bool
+    ) -> DbtModels | None:
         """Return a plan under which dbt reports lineage, exports, and predicted refusals, or `None` without models."""
         from comity.dagster_bridge.gate.dbt_models import find_dbt_models
         from comity.steps.dbt.predicted_refusals import RefusalReporter
@@ -231,5 +233,8 @@ class AuditModeStep:
             manifest: Mapping[str, Any] = {"nodes": {}}
             for key in keys:
                 manifest = get_dbt_manifest(get_asset_metadata(context, key)) or manifest
-            RefusalReporter(self.client, self.request, self._dbt).add_permits_to_plan(manifest)
+            reporter = RefusalReporter(self.client, self.request, self._dbt)
+            reporter.add_permits_to_plan(manifest)
+            if is_production:
+                reporter.report_hook_targets(manifest)
         return self._dbt

@@ -352,7 +352,8 @@ class Gate:
         tables = self.get_engine_tables(context)
         with cached.lock:
             if cached.dbt is None and cached.audit_step is not None and is_in_this_environment(command[0]):
-                cached.dbt = cached.audit_step.plan_dbt_reports(context, tables)
+                is_production = self.is_production_run(context)
+                cached.dbt = cached.audit_step.plan_dbt_reports(context, tables, is_production=is_production)
                 if cached.dbt is not None:
                     defined = list_dbt_ids(self.options.definitions)
                     preview = self.resolve_options(context).preview

@@ -152,13 +152,14 @@ async def find_relations(at: NodeContextParam, body: RelationsRequest) -> Respon
         await at.authorize_request(intent := parse_hex_id(body.intent, "intent"))
 
         def add_unrecorded_builds(name: str) -> None:
-            recorded = index.describe_input(PartitionName(name), with_permits=False)
-            if builds := describe_unrecorded_builds(at.core, intent, resolve_asset_id(at.core, name)):
-                response.unrecorded[name] = replace(builds, recorded=recorded)
-            elif recorded is not None and recorded.digest and at.is_asset_in_scope(name, realm):
-                response.unrecorded[name] = UnrecordedBuilds(
-                    {}, has_other_code=True, recorded=recorded, is_known=False
-                )
+            builds = describe_unrecorded_builds(at.core, intent, resolve_asset_id(at.core, name))
+            if builds is None and not at.is_asset_in_scope(name, realm):
+                return
+            response.unrecorded[name] = replace(
+                builds or UnrecordedBuilds({}, has_other_code=True, is_known=False),
+                recorded=index.describe_input(PartitionName(name), with_permits=False),
+                relations=index.list_asset_relations(name),
+            )
 
         await run_generator_incrementally(
             at.service, _map_incrementally(add_unrecorded_builds, body.retaining)

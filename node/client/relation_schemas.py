@@ -170,6 +170,8 @@ class UnrecordedBuilds:
     """The latest version, unless the table is partitioned or has none."""
     is_known: bool = True
     """Whether the node knows of any such build. If not, only a hash can reveal one, such as a run of plain dbt."""
+    relations: list[Relation] = field(default_factory=list[Relation])
+    """The relations whose latest recorded build was of this asset, in any partition."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -209,4 +211,4 @@ class RelationsResponse:
     overwritten: list[str] = field(default_factory=list[str])
     """The `defined` assets whose latest build was stored but not recorded."""
     unrecorded: dict[str, UnrecordedBuilds] = field(default_factory=dict[str, UnrecordedBuilds])
-    """Those of the request's `retaining` assets that have a hashed record, or earlier builds without a record."""
+    """What the node knows about the existing rows of each of the request's `retaining` assets."""

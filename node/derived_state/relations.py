@@ -171,6 +171,9 @@ class RelationIndex:
         relations = (build.relation for builds in self._builds.values() for build in builds.values())
         return [relation for relation in relations if not targets or relation.target in targets]
 
+    def list_asset_relations(self, name: str) -> list[Relation]:
+        return [build.relation for build in self._builds[resolve_asset_id(self._core, name)].values()]
+
     def describe_input(
         self, name: PartitionName, *, with_permits: bool, with_gaps: bool = False
     ) -> InputRelation | None:

@@ -77,12 +77,11 @@ from comity.steps.dbt.source_files import SourceFileCheck
 from comity.steps.dbt.stored_failures import find_failure_tables
 from comity.steps.dbt.undeclared_exports import UndeclaredExports
 from comity.steps.dbt.unrecorded_rows import (
-    compare_retained_rows,
+    check_unrecorded_rows,
     describe_retained_classes,
     has_personal_column,
-    require_unrecorded_classes,
 )
-from comity.steps.dbt.untraced_builds import describe_untraced_build, require_known_classes
+from comity.steps.dbt.untraced_builds import describe_untraced_build
 from comity.steps.dbt.untraced_values import UntracedValues, annotate_copies, describe_copies
 from comity.steps.enforcement.export_checks import require_allowlist
 from comity.steps.engines.postgresql_statistics import clear_statistics
@@ -424,21 +423,15 @@ class PermitEnforcer:
         builds = self._plan.relations.unrecorded.get(self._plan.names.get(model.id, ""))
         if builds is None or state.has_checked_unrecorded_rows:
             return
-        comparison = compare_retained_rows(model, builds)
-        if comparison != "same":
-            if not self._plan.is_waived:
-                comparable = self._untraced.list_comparable_inputs(model)
-                require_known_classes(model, self._manifest, builds, comparable)
-            # Anything may have changed the table, even if the node knows of a build with the same code.
-            if builds.has_other_code or comparison == "changed":
-                self._untraced.mark_overwritten(model)
-            try:
-                require_unrecorded_classes(model, permitted, builds)
-            except UndeclaredSourcesError as exc:
-                # The model is stopped unless the follow-up decision grants these classes.
-                state.has_checked_unrecorded_rows = True
-                state.warnings.append(f"{permitted.asset}: {exc.cause.message}")
-                raise
+        try:
+            check_unrecorded_rows(
+                model, permitted, builds, self._untraced, self._manifest, is_waived=self._plan.is_waived
+            )
+        except UndeclaredSourcesError as exc:
+            # The model is stopped unless the follow-up decision grants these classes.
+            state.has_checked_unrecorded_rows = True
+            state.warnings.append(f"{permitted.asset}: {exc.cause.message}")
+            raise
         state.has_checked_unrecorded_rows = True
 
     def _check_settings(self, model: DbtModel, permitted: PermittedOutput) -> None:

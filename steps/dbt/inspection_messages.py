@@ -22,15 +22,19 @@ class TableRequest:
 
     The actions are `describe` (list the columns), `hash`, `find_values` (list those of `columns` that aren't empty),
     `check` (against `permitted`), and `measure` (check, and then describe the content as a build would).
+    `find_copies` compares the columns that `permitted` allows with the upstream columns in `personal_keys`.
     `manifest` requests the parsed project, and needs no model. `list_schema` lists the relation's neighbors.
     With a `relation`, the project doesn't need to have the model any more.
     """
 
-    action: Literal["describe", "hash", "find_values", "check", "measure", "manifest", "list_schema"]
+    action: Literal[
+        "describe", "hash", "find_values", "find_copies", "check", "measure", "manifest", "list_schema"
+    ]
     model: str
     relation: Relation | None = None
     permitted: PermittedOutput | None = None
     columns: list[str] = field(default_factory=list[str])
+    personal_keys: list[str] = field(default_factory=list[str])
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +78,7 @@ class TableResponse:
         unchecked: What the check left out.
         backups: The backups in the table's schema and in its backup schema.
         tables: For `list_schema`, the columns of each table and view.
+        copies: For `find_copies`, a phrase that names the source of each copied column.
     """
 
     relation: Relation | None = None
@@ -89,3 +94,4 @@ class TableResponse:
     manifest: dict[str, Any] | None = None
     backups: list[Backup] = field(default_factory=list[Backup])
     tables: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
+    copies: dict[str, str] = field(default_factory=dict[str, str])

@@ -62,6 +62,17 @@ class LiveTable:
     def list_non_empty_columns(self, names: Sequence[str]) -> list[str]:
         return self._query(replace(self._request, action="find_values", columns=list(names))).columns
 
+    def find_copies(self, permitted: PermittedOutput, personal_keys: list[str]) -> dict[str, str]:
+        """Return a phrase for each unclassified column that has the values of a personal column upstream."""
+        permitted = replace(permitted, partition="", values=None)
+        request = replace(
+            self._request, action="find_copies", permitted=permitted, personal_keys=personal_keys
+        )
+        response = self._query(request)
+        if response.problem:
+            raise EngineFailedError(response.problem.message)
+        return response.copies
+
     def list_schema(self) -> TableResponse:
         """List the tables and views in this table's schema, even if the table itself no longer exists."""
         return self._send(replace(self._request, action="list_schema"))

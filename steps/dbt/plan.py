@@ -216,6 +216,12 @@ def _add_earlier_relations(result: ModelResult, earlier: ModelResult | None) -> 
     return replace(result, build=replace(result.build, other_relations=others))
 
 
+def _append_line(path: Path, value: object) -> None:
+    """Append a complete line in a single write, because several processes share the file."""
+    with open(path, "ab", buffering=0, opener=open_private) as file:
+        file.write(msgspec.json.encode(value) + b"\n")
+
+
 def _read_lines[T](path: Path, line_type: type[T]) -> list[T]:
     """Decode a file's lines, except for one that is still being written."""
     try:
@@ -256,19 +262,15 @@ class ModelResultsFile:
         self._built: dict[str, ModelResult] = {}
 
     def append(self, built: ModelResult) -> None:
-        """Append one model's result as a complete line, in a single write."""
-        with open(self.path, "ab", buffering=0, opener=open_private) as file:
-            file.write(msgspec.json.encode(built) + b"\n")
+        _append_line(self.path, built)
 
     def append_reached_model(self, model: str, *, is_skipped: bool) -> None:
         """Record that dbt has reached a model, and is about to either skip or build it."""
-        with open(self._reached_models_path, "ab", buffering=0, opener=open_private) as file:
-            file.write(msgspec.json.encode((model, is_skipped)) + b"\n")
+        _append_line(self._reached_models_path, (model, is_skipped))
 
     def append_selected_models(self, models: list[str]) -> None:
         """Record the models that a command is about to build."""
-        with open(self._selected_models_path, "ab", buffering=0, opener=open_private) as file:
-            file.write(msgspec.json.encode(models) + b"\n")
+        _append_line(self._selected_models_path, models)
 
     def is_selected(self, model: str) -> bool:
         """Check whether any of the step's commands has set out to build a model."""
@@ -287,8 +289,7 @@ class ModelResultsFile:
 
     def append_replaced_model(self, model: str) -> None:
         """Record that a model's table has been replaced, and can't be recorded without a follow-up decision."""
-        with open(self._replaced_models_path, "ab", buffering=0, opener=open_private) as file:
-            file.write(msgspec.json.encode(model) + b"\n")
+        _append_line(self._replaced_models_path, model)
 
     def list_overwritten(self) -> set[str]:
         """Return the replaced models that have no result to record, because their decision has failed or is pending."""
@@ -297,8 +298,7 @@ class ModelResultsFile:
         return {model for model in replaced if model not in results or results[model].problem}
 
     def append_hook_write(self, write: TableWrite) -> None:
-        with open(self._hook_writes_path, "ab", buffering=0, opener=open_private) as file:
-            file.write(msgspec.json.encode(write) + b"\n")
+        _append_line(self._hook_writes_path, write)
 
     def read_hook_writes(self) -> dict[str, list[TableWrite]]:
         """Return the writes by other nodes since each table's latest build, in order."""
@@ -312,8 +312,7 @@ class ModelResultsFile:
 
     def append_hook_targets(self, targets: dict[str, list[str]]) -> None:
         """Record, in audit mode, the tables that other nodes' hooks write, with the inputs of those hooks."""
-        with open(self._hook_targets_path, "ab", buffering=0, opener=open_private) as file:
-            file.write(msgspec.json.encode(targets) + b"\n")
+        _append_line(self._hook_targets_path, targets)
 
     def read_hook_targets(self) -> dict[str, list[str]]:
         lines = _read_lines(self._hook_targets_path, dict[str, list[str]])
@@ -321,8 +320,7 @@ class ModelResultsFile:
 
     def append_lineage(self, lineage: ModelLineage) -> None:
         """Record a model's traced lineage, whose `asset` is dbt's unique ID."""
-        with open(self._lineage_path, "ab", buffering=0, opener=open_private) as file:
-            file.write(msgspec.json.encode(lineage) + b"\n")
+        _append_line(self._lineage_path, lineage)
 
     def pop_lineage(self) -> list[ModelLineage]:
         traced = _read_lines(self._lineage_path, ModelLineage)
@@ -331,8 +329,7 @@ class ModelResultsFile:
 
     def append_predicted_write(self, export: str, cause: CodedReason) -> None:
         """Record, in audit mode, that a hook's write to an export would be refused."""
-        with open(self._writes_path, "ab", buffering=0, opener=open_private) as file:
-            file.write(msgspec.json.encode((export, cause)) + b"\n")
+        _append_line(self._writes_path, (export, cause))
 
     def read_predicted_writes(self) -> dict[str, CodedReason]:
         return dict(_read_lines(self._writes_path, tuple[str, CodedReason]))

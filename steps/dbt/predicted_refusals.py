@@ -28,6 +28,7 @@ from comity.node.client import (
 )
 from comity.node.client.command_schemas import ExplainResponse
 from comity.node.client.delivery_schemas import DBT_ORCHESTRATOR
+from comity.node.client.model_lineage import ModelLineageClient
 from comity.protocol.decision_inputs.column_classes import filter_listed_columns
 from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.dbt.backups import require_private_backups
@@ -56,6 +57,7 @@ from comity.steps.dbt.scans import require_pii_scan
 from comity.steps.dbt.self_test import HASH, UPLOAD, SelfTest
 from comity.steps.dbt.step_models import DbtModels, find_unsupported_model
 from comity.steps.dbt.undeclared_exports import UndeclaredExports
+from comity.steps.dbt.untraced_models import UntracedModels
 from comity.steps.dbt.untraced_values import UntracedValues, annotate_copies
 from comity.steps.enforcement.column_names import find_allowed_columns
 from comity.steps.enforcement.export_checks import require_allowlist, require_no_keys_or_ssns
@@ -88,6 +90,13 @@ class RefusalReporter:
             predicted[model] = by_name[name]
             self._send(name, find_unsupported_model(name, get_dbt_subject_column(manifest, model), way))
         self._models.plan = replace(self._models.plan, predicted=predicted)
+
+    def report_hook_targets(self, manifest: Mapping[str, Any]) -> None:
+        """Tell the node which tables the project's hooks write before they run, because the job may be killed."""
+        # No error may fail a build in audit mode.
+        with suppress(Exception):
+            targets = {key: sorted(inputs) for key, inputs in UntracedModels(manifest).hook_targets.items()}
+            ModelLineageClient(self._client).report_hook_targets("", targets)
 
     def report_model(self, name: str) -> None:
         """Report the refusal, if any, that the dbt process has predicted for a built model."""

@@ -1,7 +1,8 @@
 """Gives a dbt model the classes of the rows that it retains from a build without a record.
 
 A build can store rows and then fail or be killed. If its SQL is reverted, nothing in the project shows what those rows
-contain, so the next version takes the classes from that build's permit. It also explains how to remove such a class.
+contain, so the next version takes the classes from that build's permit. Rows from before Comity are
+searched for personal values. This module also explains how to remove such a class.
 """
 
 from __future__ import annotations
@@ -11,44 +12,109 @@ from typing import Any
 
 from comity.libraries.sql_tracing.dbt_manifest import may_retain_older_rows
 from comity.libraries.sql_tracing.dbt_support import STANDARD_MATERIALIZATIONS
-from comity.node.client import CodedReason, PermittedOutput
+from comity.node.client import CodedReason, ColumnAnnotationSpec, PermittedOutput
 from comity.node.client.problems import format_truncated_list
 from comity.node.client.relation_schemas import UnrecordedBuilds
 from comity.protocol.decision_inputs.column_classes import PERSONAL
 from comity.steps.dbt.built_relation import open_relation
 from comity.steps.dbt.lost_classes import UndeclaredSourcesError
 from comity.steps.dbt.model import DbtModel
-from comity.steps.dbt.record_comparison import Comparison, compare_with_record
+from comity.steps.dbt.record_comparison import compare_with_record
 from comity.steps.dbt.unrecorded_classes import find_missing_classes, format_column_classes
+from comity.steps.dbt.untraced_builds import build_unknown_classes_error, require_known_classes
+from comity.steps.dbt.untraced_values import UntracedValues, format_copies
+from comity.steps.engines.engine_base import EngineFailedError, EngineUnavailableError
 from comity.steps.engines.lost_classes import compute_matching_hex_keys, split_column_keys
+from comity.steps.tables.formats import UnwritableError, as_sentence
 
 
-def compare_retained_rows(model: DbtModel, builds: UnrecordedBuilds) -> Comparison:
-    """Compare the rows that a build may keep with their record. If it keeps none, the result is `same`."""
+def _may_retain_rows(model: DbtModel) -> bool:
     # A custom materialization may ignore `--full-refresh`.
     is_custom = model.materialized not in STANDARD_MATERIALIZATIONS
     if not (is_custom or model.reads_itself or model.may_add_to_existing_table()):
-        return "same"
+        return False
     relation = model.get_relation()
-    if relation is None or relation.type == "view":
-        return "same"
-    comparison = compare_with_record(model, builds.recorded)
-    return "same" if comparison == "unknown" and not builds.is_known else comparison
+    return relation is not None and relation.type != "view"
 
 
-def require_unrecorded_classes(model: DbtModel, permitted: PermittedOutput, builds: UnrecordedBuilds) -> None:
-    """Raise `UndeclaredSourcesError` if an existing column had a class in those builds that its permit lacks."""
-    if not any(builds.keys_by_class.values()):
+def check_unrecorded_rows(
+    model: DbtModel,
+    permitted: PermittedOutput,
+    builds: UnrecordedBuilds,
+    untraced: UntracedValues,
+    manifest: Any,
+    *,
+    is_waived: bool,
+) -> None:
+    """Account for the rows that a build may keep, although no record describes them.
+
+    Raises:
+        `UndeclaredSourcesError`: if the permit lacks a class of those rows.
+        `UnwritableError`: if their classes can't be determined.
+    """
+    if not _may_retain_rows(model):
         return
-    with model.read_committed_state():
-        names = list(open_relation(model).names)
-    if columns := find_missing_classes(names, permitted, builds):
-        listed = format_column_classes(columns)
-        message = (
-            "The table may have rows from an earlier build that has no record, so these columns need the classes"
-            f" that they had in that build: {listed}."
+    comparison = compare_with_record(model, builds.recorded)
+    if comparison == "same":
+        return
+
+    # Rows from a build that the node knows of, or that a hash has revealed, are checked after this build.
+    is_overwritten = comparison == "changed" or (builds.is_known and builds.has_other_code)
+    if not is_waived:
+        require_known_classes(model, manifest, builds, untraced.list_comparable_inputs(model))
+    if is_overwritten:
+        untraced.mark_overwritten(model)
+
+    # A table that has never had a record may come from any earlier version of the project.
+    copies: dict[str, str] = {}
+    if not (is_overwritten or any(map(model.relation.is_same, builds.relations))):
+        copies = _find_copies(model, permitted, untraced, is_waived=is_waived)
+    _require_classes(model, permitted, builds, copies)
+
+
+def _find_copies(
+    model: DbtModel, permitted: PermittedOutput, untraced: UntracedValues, *, is_waived: bool
+) -> dict[str, str]:
+    try:
+        with model.read_committed_state():
+            return untraced.find_unrecorded_copies(model, permitted)
+    except EngineUnavailableError:
+        raise
+    except (EngineFailedError, UnwritableError) as exc:
+        if is_waived:
+            return {}
+        problem = (
+            "The table has rows without a record, and they can't be compared with the personal columns upstream."
+            f" {as_sentence(str(exc))}"
         )
-        raise UndeclaredSourcesError(CodedReason("columns_undeclared", message=message), columns)
+        raise build_unknown_classes_error(model, problem) from None
+
+
+def _require_classes(
+    model: DbtModel, permitted: PermittedOutput, builds: UnrecordedBuilds, copies: Mapping[str, str]
+) -> None:
+    """Raise `UndeclaredSourcesError` if a column has copies, or had a class in earlier builds that its permit lacks."""
+    missing = list[ColumnAnnotationSpec]()
+    messages = list[str]()
+    if any(builds.keys_by_class.values()):
+        with model.read_committed_state():
+            missing = find_missing_classes(open_relation(model).names, permitted, builds)
+    if missing:
+        messages.append(
+            "The table may have rows from an earlier build that has no record, so these columns need the classes"
+            f" that they had in that build: {format_column_classes(missing)}."
+        )
+    if copies:
+        messages.append(
+            f"The table has rows without a record, in which {format_copies(copies)}. Each such column needs the"
+            " class personal."
+        )
+    classes = {note.name: set(note.classes) for note in missing}
+    for name in copies:
+        classes.setdefault(name, set()).add(PERSONAL)
+    if classes:
+        columns = [ColumnAnnotationSpec(name, sorted(each)) for name, each in classes.items()]
+        raise UndeclaredSourcesError(CodedReason("columns_undeclared", message=" ".join(messages)), columns)
 
 
 def has_personal_column(columns: Iterable[str], permitted: PermittedOutput) -> bool:

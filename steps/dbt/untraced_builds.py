@@ -55,13 +55,15 @@ def require_known_classes(
         is_repeated = not builds.has_other_code and build.settings == _hash_settings(model, manifest)
         is_traceable = not build.query or is_repeated or build.query == _hash(model.sql)
         if not is_traceable or not set(build.inputs).issubset(readable):
-            raise UnwritableError(CodedReason("columns_undeclared", message=_explain_unknown_classes(model)))
+            raise build_unknown_classes_error(model, _UNKNOWN_CLASSES)
 
 
-def _explain_unknown_classes(model: DbtModel) -> str:
+def build_unknown_classes_error(model: DbtModel, problem: str) -> UnwritableError:
+    """Refuse a model because of the rows that it would retain, and explain how to discard or keep them."""
     can_refresh = model.materialized == "incremental" and model.node.config.full_refresh is not False
     discard = "build the model with --full-refresh" if can_refresh else "drop the table"
-    return f"{_UNKNOWN_CLASSES} To discard the table's rows, {discard}. {_KEEP_ROWS}"
+    message = f"{problem} To discard the table's rows, {discard}. {_KEEP_ROWS}"
+    return UnwritableError(CodedReason("columns_undeclared", message=message))
 
 
 def _hash_settings(model: DbtModel, manifest: Any) -> str:

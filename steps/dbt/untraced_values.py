@@ -7,17 +7,17 @@ are affected, because the rows can outlast the code.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
-from functools import cached_property, partial
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
 from comity.libraries.sql_tracing.dbt_manifest import find_dbt_ancestors, read_dbt_columns
 from comity.node.client import CodedReason, ColumnAnnotationSpec, PermittedOutput
 from comity.node.client.problems import format_truncated_list
 from comity.protocol.decision_inputs.column_classes import PERSONAL, PLAIN, filter_listed_columns
+from comity.steps.dbt.column_copies import ColumnCache, find_copies, find_node_table, open_column
 from comity.steps.dbt.internals import describe_manifest
 from comity.steps.dbt.materializations import has_side_effects_when_read
 from comity.steps.dbt.model import DbtModel
@@ -36,21 +36,16 @@ from comity.steps.engines.lost_classes import (
 from comity.steps.tables.formats import UnwritableError, as_sentence
 
 if TYPE_CHECKING:
-    from comity.steps.enforcement.copy_matching import CopyMatch, InputColumn
+    from comity.steps.enforcement.copy_matching import InputColumn
 
-ORDERED_ROWS_MAX: Final = 100_000
-"""The number of rows up to which a column is fetched whole, because order and frequencies are evidence of a copy."""
-DISTINCT_VALUES_MAX: Final = 10_000_000
-"""The number of distinct values that are fetched from a longer column. They have to fit in memory."""
 _UNCOMPARED: Final = f"depends on {UNTRACED_CODE}, and can't be compared with its personal inputs"
-_DATE: Final = re.compile(r"\d{4}-\d\d-\d\d")
-_WORD: Final = re.compile(r"[^\W\d_]{2,}")
 
 
 class UntracedValues:
-    """The check of one dbt process. dbt's threads can share an instance."""
+    """The check of one dbt process. dbt's threads can share an instance, unless it has a `cache`."""
 
-    def __init__(self, plan: DbtPlan, manifest: Any = None) -> None:
+    def __init__(self, plan: DbtPlan, manifest: Any = None, cache: ColumnCache | None = None) -> None:
+        self._open_personal_column = cache.open_column if cache is not None else open_column
         self._plan = plan
         self._manifest = manifest
         self._marked = dict(plan.relations.untraced_keys)
@@ -173,12 +168,33 @@ class UntracedValues:
                     return {}
                 for name in () if has_side_effects_when_read(model) else names:
                     with suppress(EngineFailedError, UnwritableError), _hide_values(model.engine):
-                        found = _find_copies(model.engine, model.stored_rows, [name], inputs)
+                        found = _find_untraced_copies(model.engine, model.stored_rows, [name], inputs)
                         del reasons[name]
                         reasons |= found
         if set(reasons.values()) - {_UNCOMPARED}:
             self._with_copies.add(model.id)
         return reasons
+
+    def find_unrecorded_copies(
+        self, model: DbtModel, permitted: PermittedOutput, personal_keys: Iterable[str] = ()
+    ) -> dict[str, str]:
+        """Return a phrase for each column of a table without a record that copies a personal column upstream.
+
+        Call this in a transaction. `personal_keys` adds the personal columns that the plan doesn't show.
+
+        Raises:
+            `EngineFailedError` or `UnwritableError`: if the values can't be compared.
+        """
+        with _hide_values(model.engine):
+            upstream = self._list_upstream(model.id)
+            inputs = list(self._iter_input_columns(model, upstream, personal_keys))
+            if not any(each.is_classified for each in inputs):
+                return {}
+            # Unlike the lookup that follows, this raises an error if the table can't be read.
+            exempt = filter_listed_columns(model.engine.get_column_types(model.stored_rows), permitted.exempt)
+            allowed = permitted.filter_allowed_columns(self._list_unclassified_columns(model, permitted))
+            names = [name for name in allowed if name not in exempt]
+            return find_copies(model.engine, model.stored_rows, names, inputs)
 
     def _list_unclassified_columns(self, model: DbtModel, permitted: PermittedOutput) -> list[str]:
         names = model.find_table_columns(model.stored_rows) or []
@@ -222,7 +238,8 @@ class UntracedValues:
             return
         try:
             with _hide_values(engine):
-                reasons = _find_copies(engine, rows, names, list(self._iter_input_columns(model, readable)))
+                inputs = list(self._iter_input_columns(model, readable))
+                reasons = _find_untraced_copies(engine, rows, names, inputs)
         except EngineUnavailableError:
             raise
         except (EngineFailedError, UnwritableError) as exc:
@@ -233,11 +250,13 @@ class UntracedValues:
             hint = " If the copy is a mistake, correct that code and rebuild its model instead."
             raise CopyError(build_personal_data_error(reasons, permitted, hint).cause)
 
-    def _iter_input_columns(self, model: DbtModel, readable: set[str]) -> Iterator[InputColumn]:
+    def _iter_input_columns(
+        self, model: DbtModel, readable: set[str], personal_keys: Iterable[str] = ()
+    ) -> Iterator[InputColumn]:
         """Yield the personal columns that untraced code can read, and the columns that could explain a match."""
         untraced = self._untraced
         upstream = self._list_upstream(model.id)
-        keys = self._collect_personal_keys(upstream | readable)
+        keys = self._collect_personal_keys(upstream | readable).union(personal_keys)
         keys |= split_column_keys(self._plan.relations.personal_keys)
         classified = self._collect_personal_keys(upstream | readable, with_other_classes=True)
         written = untraced.inputs.keys() | self._marked.keys()
@@ -247,7 +266,7 @@ class UntracedValues:
             node = self._manifest.nodes.get(key) or self._manifest.sources[key]
             # Any other table may have an unclassified copy that untraced code has made.
             is_original = node.resource_type in ("source", "seed") and key not in written
-            if not (key in readable or is_original) or not (table := _find_table(model.adapter, node)):
+            if not (key in readable or is_original) or not (table := find_node_table(model.adapter, node)):
                 continue
             # dbt lists a table before another thread has committed it, and until then no code can have read it.
             is_concurrent = key not in upstream and (key in self._plan.models or key in self._plan.predicted)
@@ -260,13 +279,20 @@ class UntracedValues:
                 if key in readable and (is_personal or name.lower() in renamed):
                     # The node has already decided on an export's column that has a personal column's name.
                     label = name if is_personal else f"{name} (renamed by a hook)"
-                    yield _open_column(model.engine, table, name, node.name, label)
+                    yield self._open_personal_column(model.engine, table, name, node.name, label)
                 elif is_original and not is_personal and not _has_key(name, classified):
-                    yield _open_column(model.engine, table, name, node.name, "")
+                    yield open_column(model.engine, table, name, node.name, "")
 
 
 class CopyError(UnwritableError):
     """An export contains the values of a personal column."""
+
+
+def _find_untraced_copies(
+    engine: Engine, rows: str, names: list[str], inputs: list[InputColumn]
+) -> dict[str, str]:
+    copies = find_copies(engine, rows, names, inputs)
+    return {name: f"{reason}, which {UNTRACED_CODE} can read" for name, reason in copies.items()}
 
 
 def _add_outcome(cause: CodedReason, outcome: str) -> CodedReason:
@@ -281,8 +307,12 @@ def annotate_copies(names: Iterable[str]) -> list[ColumnAnnotationSpec]:
     return [ColumnAnnotationSpec(name, [PERSONAL]) for name in sorted(names)]
 
 
+def format_copies(reasons: Mapping[str, str]) -> str:
+    return format_truncated_list([f"`{name}` {reason}" for name, reason in reasons.items()])
+
+
 def describe_copies(reasons: Mapping[str, str]) -> CodedReason:
-    findings = format_truncated_list([f"`{name}` {reason}" for name, reason in reasons.items()])
+    findings = format_copies(reasons)
     message = (
         f"These columns need the class personal: {findings}. If that is a mistake, correct the code. Otherwise,"
         " declare `meta: {comity: {data_class: personal}}` for each, so that builds need no follow-up decision."
@@ -292,90 +322,3 @@ def describe_copies(reasons: Mapping[str, str]) -> CodedReason:
 
 def _has_key(name: str, keys: set[str]) -> bool:
     return not keys.isdisjoint(compute_matching_hex_keys(name))
-
-
-def _find_table(adapter: Any, node: Any) -> str:
-    """Return the SQL name of the table that a node's readers see, or an empty string if there is none."""
-    if getattr(node, "is_ephemeral_model", False):
-        return ""
-    for candidate in filter(None, (node, getattr(node, "defer_relation", None))):
-        relation = adapter.Relation.create_from(adapter.config, candidate)
-        # A DuckDB source can be a file.
-        is_file = getattr(relation, "external", None)
-        if is_file or adapter.get_relation(relation.database, relation.schema, relation.identifier):
-            return str(relation)
-    return ""
-
-
-def _fetch_values(engine: Engine, rows: str, name: str, *, with_words: bool = False) -> Any:
-    """Fetch a column as an Arrow array of strings. `with_words` appends the words of the values that have several."""
-    from comity.steps.tables.arrow import pa
-
-    column = f"comity_rows.{engine.quote_identifier(name)}"
-    text = engine.build_text_extraction_sql(column, engine.get_column_types(rows)[name])
-    query = f"{text or engine.cast(column, 'text')} as comity_value from {rows} comity_rows"
-    values = engine.fetch_first_column(f"select {query} limit {ORDERED_ROWS_MAX + 1}")
-    chunks = [pa.array(values, pa.large_string())]
-    if len(values) > ORDERED_ROWS_MAX:
-        batches = engine.iter_text_batches(f"select distinct {query} limit {DISTINCT_VALUES_MAX + 1}")
-        chunks = [cells.cast(pa.large_string()) for (cells,) in batches]
-        if sum(map(len, chunks)) > DISTINCT_VALUES_MAX:
-            raise EngineFailedError(f"Column {name!r} has more than {DISTINCT_VALUES_MAX:,} distinct values.")
-    cells = pa.chunked_array(chunks, pa.large_string())
-    return pa.chunked_array([*chunks, _split_words(cells)]) if with_words else cells
-
-
-def _split_words(cells: Any) -> Any:
-    """Return the words in a column's first values, so that a name is also found in a greeting or a full name."""
-    from comity.steps.tables.arrow import pa
-
-    words: list[str] = []
-    for value in cells[:ORDERED_ROWS_MAX].drop_null().to_pylist():
-        words += (word for word in _WORD.findall(value) if word != value)
-        # A user name or a hyphenated name has more than letters.
-        tokens = (token.strip(",.;:!?()\"'") for token in value.split())
-        words += (token for token in tokens if token != value and not token.isalpha() and _WORD.search(token))
-    return pa.array(words, pa.large_string())
-
-
-def _open_column(engine: Engine, table: str, name: str, asset: str, personal_label: str) -> InputColumn:
-    """Wrap a table's column, which is fetched only when it is needed."""
-    from comity.steps.enforcement.copy_matching import InputColumn
-    from comity.steps.tables.column_values import LazyColumn
-
-    column = InputColumn(asset, personal_label or name, is_classified=bool(personal_label))
-    fetch = partial(_fetch_values, engine, table, name, with_words=not personal_label)
-    column.unhashed.append(LazyColumn(name, 1, fetch))
-    return column
-
-
-def _match_values(
-    name: str, values: Any, inputs: list[InputColumn], sources: list[InputColumn]
-) -> Iterable[CopyMatch]:
-    from comity.steps.enforcement.copy_matching import find_copied_columns
-    from comity.steps.tables.column_values import LazyColumn
-
-    # Any loaded column that isn't a source can explain a match, which a personal column must never do.
-    loaded = [*sources, *(each for each in inputs if not each.is_classified)]
-    return find_copied_columns([LazyColumn(name, len(values), lambda: values)], loaded, lambda _: sources)
-
-
-def _find_copies(engine: Engine, rows: str, names: list[str], inputs: list[InputColumn]) -> dict[str, str]:
-    """Return a phrase for each of the columns in `names` that copies a personal input column."""
-    reasons: dict[str, str] = {}
-    for name in names:
-        sources = [each for each in inputs if each.is_classified and each.name.lower() != name.lower()]
-        # This fetches the values, outside `find_copied_columns`, which would hide a database's error.
-        sources = [each for each in sources if each.distinct_count]
-        if not sources:
-            continue
-        cells = _fetch_values(engine, rows, name)
-        # Counts and labels often coincide with personal values, but a whole column of dates rarely does.
-        has_dates = any(map(_DATE.match, cells.drop_null()[:1].to_pylist()))
-        for values in (cells, _split_words(cells)):
-            for match in _match_values(name, values, inputs, sources):
-                if match.extent != "doubtful" or has_dates:
-                    source = f"`{match.source.name}` in {match.source.asset}"
-                    reason = f"has values from {source}, which {UNTRACED_CODE} can read"
-                    reasons.setdefault(name, reason)
-    return reasons

@@ -103,6 +103,7 @@ def adopt_deferred_inputs(task: DbtTask, deferral: DbtDeferral, options: Command
         "purpose": options.purpose,
         "dbt": str(project.root),
         "dbt_options": deferral.list_options(),
+        "is_deferred": True,
     }
     try:
         client = create_node_client(options.node)

@@ -165,9 +165,10 @@ class GovernedRun:
                 step.client, step.request, self._task.project.models, preview
             )
             check_model_writes(self._task, step, self._models)
-            RefusalReporter(step.client, step.request, self._models).add_permits_to_plan(
-                self._task.project.manifest
-            )
+            reporter = RefusalReporter(step.client, step.request, self._models)
+            reporter.add_permits_to_plan(self._task.project.manifest)
+            if not preview:
+                reporter.report_hook_targets(self._task.project.manifest)
             install_build_observer(ModelTracer(self._models.plan, self._task.manifest).trace_in_audit_mode)
             self._models.plan.stopped.update(find_mistyped_classes(self._models.plan, self._task.manifest))
         predictor = RefusalPredictor(self._models.plan, self._task.manifest)

@@ -35,6 +35,7 @@ from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.node_access.descriptions import send_descriptions
 from comity.steps.node_access.governed_assets import GovernedAssets, read_governed_assets
 from comity.steps.storage.interfaces import AssetPartition, FileError, MeasuredVersion
+from comity.steps.stored_data.adopted_copies import AdoptedCopies
 from comity.steps.stored_data.project import (
     PARTNER_REASON,
     SelectedAsset,
@@ -64,6 +65,7 @@ class _Adoption:
     project: StoredProject
     say: Callable[[str], None]
     report: AdoptionReport
+    copies: AdoptedCopies
     unchanged: set[SelectedPartition] = field(default_factory=set[SelectedPartition])
     """The partitions whose rows are known to be those of their latest record."""
     reshaped: set[SelectedPartition] = field(default_factory=set[SelectedPartition])
@@ -151,6 +153,7 @@ class _Adoption:
             if plan.action == "current":
                 self._report_current(selected)
         upstream = add_upstream_classes(project, [selected for selected, _ in stale])
+        self.copies.traced.update(upstream)
         changed = {selected.asset.name for selected, _ in stale if selected not in self.unchanged}
         untraced = sorted(name for name, traced in upstream.items() if traced.is_untraced)
         uncompiled = sorted(name for name, traced in upstream.items() if traced.is_uncompiled)
@@ -244,6 +247,8 @@ class _Adoption:
                 contents[selected] = None if is_later else self._check_rows(lifecycle, selected)
             except _NotAdoptableError as exc:
                 self.skip(selected, str(exc))
+        for selected in self._skip_copies(lifecycle, [each for each in changed if each in contents]):
+            del contents[selected]
         if not contents:
             return
         outputs = [_require_permitted(lifecycle, selected) for selected in contents]
@@ -262,6 +267,19 @@ class _Adoption:
         ]
         self.to_describe.update(asset.name for asset, checked in by_asset.items() if checked)
         self.project.records.report_inspections(results)
+
+    def _skip_copies(
+        self, lifecycle: StepLifecycle, partitions: Sequence[SelectedPartition]
+    ) -> Iterator[SelectedPartition]:
+        """Skip and yield the partitions that have personal values without their class, or are derived from any."""
+        for number, selected in enumerate(partitions, 1):
+            if keys := self.copies.list_personal_keys(selected):
+                self.say(f"comparing {selected.asset.display_name} ({number:,} of {len(partitions):,})")
+                self.copies.compare(selected, _require_permitted(lifecycle, selected), keys)
+        for selected in partitions:
+            if reason := self.copies.explain(selected):
+                self.skip(selected, reason)
+                yield selected
 
     def _check_rows(self, lifecycle: StepLifecycle, selected: SelectedPartition) -> MeasuredVersion:
         """Check a partition's rows against its permit, and return the content to record.
@@ -388,7 +406,7 @@ def adopt_project(project: StoredProject, say: Callable[[str], None]) -> Adoptio
     report = AdoptionReport(
         outcome="ungoverned", intent="", adopted=[], known=0, left_out=[], causes=[], needs=[]
     )
-    adoption = _Adoption(project, say, report)
+    adoption = _Adoption(project, say, report, AdoptedCopies(project))
     governed = read_governed_assets(Path(project.options.home))
     plain, filtered = adoption.plan(adoption.list_stored_partitions(governed))
     if (count := len(plain) + len(filtered)) > INTENT_PARTITIONS_MAX:

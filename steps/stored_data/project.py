@@ -54,6 +54,7 @@ class SelectionOptions(msgspec.Struct, frozen=True):
 
     `select` is a Dagster asset selection or comma-separated asset names. `file` or `module` contains the definitions.
     For a plain dbt project, `dbt` is its directory, and `dbt_options` has the options with which dbt parses it.
+    `is_deferred` is set if a local node adopts the tables that dbt defers to.
     On a worker, `home` is empty, and the environment specifies the node.
     """
 
@@ -67,6 +68,7 @@ class SelectionOptions(msgspec.Struct, frozen=True):
     wait_s: float = 60.0
     dbt: str = ""
     dbt_options: tuple[str, ...] = ()
+    is_deferred: bool = False
 
 
 @dataclass(eq=False)

@@ -18,6 +18,7 @@ from comity.node.client import ColumnAnnotationSpec
 from comity.node.client.column_schemas import ColumnClassesRequest
 from comity.node.client.step_schemas import replace_column_sources
 from comity.protocol.decision_inputs.column_classes import (
+    PERSONAL,
     PLAIN,
     WILDCARD,
     compute_column_key,
@@ -43,6 +44,8 @@ class UpstreamClasses:
     """Why an intent can't state the inherited classes, or an empty string if it can."""
     is_uncompiled: bool
     """Whether only a dbt model's compiled SQL, which the node hasn't seen, would reveal such a copy."""
+    personal: frozenset[str]
+    """The names and wildcards of the asset's own personal columns."""
 
 
 def add_upstream_classes(
@@ -130,6 +133,7 @@ def _trace_upstream_classes(
             has_classified_source and not is_traced,
             problem,
             has_classified_source and is_uncompiled,
+            frozenset(name for name, labels in classes.items() if PERSONAL in labels),
         )
     return result
 

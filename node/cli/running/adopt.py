@@ -119,8 +119,9 @@ def _print_adoption_report(out: Console, report: AdoptionReport, *, fail_on_skip
             f" ({format_truncated_list(derived)})."
             " Adopted columns inherit classes by name and through dbt's SQL or Dagster's column lineage. A column"
             " gets no class if Python code renamed it, if values were copied into it by hand, or if a macro renamed it"
-            " in a model that Comity has never traced, so an export could include it. Classify any such column in"
-            " the policy, or materialize these assets again."
+            " in a model that Comity has never traced, so an export could include it. Only dbt tables are searched"
+            " for such copies, and only for unchanged personal values. Classify any other such column in the policy,"
+            " or materialize these assets again."
         )
     failed = report.get("not_adoptable")
     if failed and fail_on_skip and report["outcome"] not in ("defer", "held", "refuse"):

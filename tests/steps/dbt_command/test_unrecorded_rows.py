@@ -77,6 +77,13 @@ def build(shop, runner):
     return shop.govern(build_dbt_definitions(copy, "build")).execute_in_process(raise_on_error=False).success
 
 
+def add_killing_plugin(shop):
+    (shop.folder / "killer.py").write_text(KILLING_PLUGIN)
+    profiles = shop.folder / "profiles.yml"
+    plugins = "type: duckdb\n      module_paths: [.]\n      plugins: [{module: killer}]"
+    profiles.write_text(profiles.read_text().replace("type: duckdb", plugins))
+
+
 def is_area_personal(shop):
     classes = shop.node.bridge.find_column_classes(ColumnClassesRequest("history", ["area"])).classes
     return "personal" in classes.get("area", ())
@@ -196,10 +203,7 @@ def test_untraced_build_that_is_killed_cannot_pass_its_rows_to_other_code(projec
     write_history(project)
     project.dbt("build").expect(0)
     exported = project.query("from feed")
-    (project.folder / "killer.py").write_text(KILLING_PLUGIN)
-    profiles = project.folder / "profiles.yml"
-    plugins = "type: duckdb\n      module_paths: [.]\n      plugins: [{module: killer}]"
-    profiles.write_text(profiles.read_text().replace("type: duckdb", plugins))
+    add_killing_plugin(project)
     write_history(project, UNPARSED_LEAK, "{{ config(post_hook=after_commit('select kill_dbt()')) }}")
     assert project.dbt("build").status == -signal.SIGKILL
     write_history(project)
@@ -384,3 +388,99 @@ def test_why_distinguishes_a_refused_export_from_a_failed_one(project):
 
     assert refused["kind"] == failed["kind"] == "unfinished_start"
     assert refused["message"].replace("feed", "history") != failed["message"]
+
+
+def build_without_comity(shop):
+    run_dbt([DBT, "build"], shop.folder, COMITY_GOVERNED="1").check_returncode()
+
+
+@pytest.mark.parametrize(("runner", "write"), [("command", write_snapshot), ("dagster", write_history)])
+def test_rows_from_before_comity_get_the_class_of_the_values_that_they_copy(project, runner, write):
+    write(project, "email")
+    build_without_comity(project)
+    project.query("drop table feed")
+    write(project)
+
+    assert not build(project, runner)
+
+    assert is_area_personal(project)
+    assert not project.query("from information_schema.tables where table_name = 'feed'")
+
+
+def test_clean_rows_from_before_comity_are_kept_and_not_compared_again(project):
+    write_history(project)
+    build_without_comity(project)
+    before = project.query("from history")
+
+    project.dbt("build").expect(0, feed="success")
+
+    assert sorted(project.query("from history")) == sorted(before * 2)
+    assert not project.node.bridge.find_relations(RelationsRequest(defined=["history"])).untraced_keys
+
+
+def test_rows_that_cannot_be_compared_are_neither_adopted_nor_kept_without_a_waiver(project):
+    # Only a query that reads `email` fails.
+    contacts = "select id, region, email::integer as email from {{ ref('customers') }}"
+    history = "select id, region as area from {{ ref('contacts') }}"
+    project.write(
+        contacts="{{ config(materialized='view') }} " + contacts,
+        history="{{ config(materialized='incremental') }} " + history,
+    )
+    build_without_comity(project)
+    before = project.query("from history")
+
+    report = project.node.comity("adopt", "history", "--dbt", project.folder, status=1)
+    project.dbt("build").expect(1, contacts="success", history="error")
+
+    assert report["not_adoptable"] == ["history"]
+    assert project.query("from history") == before
+    project.dbt("--unbound-reads", "allow", "build").expect(0, history="success")
+
+
+@pytest.mark.parametrize("has_record", [False, True])
+def test_table_with_copied_values_is_not_adopted_and_neither_are_its_readers(project, has_record):
+    project.write(
+        history="{{ config(materialized='table') }} select id, region as area from {{ ref('customers') }}",
+        initials="{{ config(materialized='view') }} select left(area, 2) as area from {{ ref('history') }}",
+    )
+    if has_record:
+        project.dbt("build").expect(0)
+    else:
+        build_without_comity(project)
+    project.query("update history set area = email from customers where customers.id = history.id")
+
+    report = project.node.comity("adopt", "*", "--dbt", project.folder, status=1)
+
+    assert {"history", "initials"} <= set(report["not_adoptable"])
+    assert "customers" not in report["not_adoptable"]
+    project.dbt("build", "--select", "feed").expect(1)
+    project.query("update history set area = 'west'")
+    project.node.comity("adopt", "history", "--dbt", project.folder)
+    project.dbt("build", "--select", "feed").expect(0)
+
+
+def test_copied_values_are_adopted_once_their_class_is_declared(project):
+    write_snapshot(project, "email")
+    build_without_comity(project)
+    write_snapshot(project)
+    project.node.comity("adopt", "+history", "--dbt", project.folder, status=1)
+    column = "{name: area, config: {meta: {comity: {data_class: personal}}}}"
+    (project.folder / "snapshots/schema.yml").write_text(
+        f"snapshots: [{{name: history, columns: [{column}]}}]"
+    )
+
+    project.node.comity("adopt", "+history", "--dbt", project.folder)
+
+    assert is_area_personal(project)
+
+
+def test_hook_targets_are_remembered_although_the_job_in_audit_mode_is_killed(project):
+    project.write(history="{{ config(materialized='incremental') }} select 1 as id, 'north' as area")
+    add_killing_plugin(project)
+    copy = "update history set area = email from customers where customers.id = history.id"
+    project.write(fixup=select("history", post_hook=[copy, "commit", "select kill_dbt()"]))
+    project.node.comity("audit-mode", "start", "*/**")
+
+    assert project.dbt("build").status == -signal.SIGKILL
+
+    assert project.node.bridge.find_relations(RelationsRequest(defined=["history"])).hook_targets

@@ -1,0 +1,133 @@
+"""Fetches columns through dbt's connection, and finds those that copy the values of a personal column.
+
+`steps/dbt/untraced_values.py` decides which tables are compared.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from comity.steps.engines.engine_base import Engine, EngineFailedError
+
+if TYPE_CHECKING:
+    from comity.steps.enforcement.copy_matching import CopyMatch, InputColumn
+
+ORDERED_ROWS_MAX: Final = 100_000
+"""The number of rows up to which a column is fetched whole, because order and frequencies are evidence of a copy."""
+DISTINCT_VALUES_MAX: Final = 10_000_000
+"""The number of distinct values that are fetched from a longer column. They have to fit in memory."""
+CACHED_ROWS_MAX: Final = 20_000_000
+"""The number of value hashes at which a `ColumnCache` is emptied. Each takes up to 24 bytes."""
+_DATE: Final = re.compile(r"\d{4}-\d\d-\d\d")
+_NOTHING_TO_SPLIT: Final = r"^(?:[A-Za-z]*|[-+:. 0-9]*)$"
+_WORD: Final = re.compile(r"[^\W\d_]{2,}")
+
+
+def find_node_table(adapter: Any, node: Any) -> str:
+    """Return the SQL name of the table that a node's readers see, or an empty string if there is none."""
+    if getattr(node, "is_ephemeral_model", False):
+        return ""
+    for candidate in filter(None, (node, getattr(node, "defer_relation", None))):
+        relation = adapter.Relation.create_from(adapter.config, candidate)
+        # A DuckDB source can be a file.
+        is_file = getattr(relation, "external", None)
+        if is_file or adapter.get_relation(relation.database, relation.schema, relation.identifier):
+            return str(relation)
+    return ""
+
+
+def _fetch_values(engine: Engine, rows: str, name: str, *, with_words: bool = False) -> Any:
+    """Fetch a column as an Arrow array of strings. `with_words` appends the words of the values that have several."""
+    from comity.steps.tables.arrow import pa
+
+    column = f"comity_rows.{engine.quote_identifier(name)}"
+    text = engine.build_text_extraction_sql(column, engine.get_column_types(rows)[name])
+    query = f"{text or engine.cast(column, 'text')} as comity_value from {rows} comity_rows"
+    values = engine.fetch_first_column(f"select {query} limit {ORDERED_ROWS_MAX + 1}")
+    chunks = [pa.array(values, pa.large_string())]
+    if len(values) > ORDERED_ROWS_MAX:
+        batches = engine.iter_text_batches(f"select distinct {query} limit {DISTINCT_VALUES_MAX + 1}")
+        chunks = [cells.cast(pa.large_string()) for (cells,) in batches]
+        if sum(map(len, chunks)) > DISTINCT_VALUES_MAX:
+            raise EngineFailedError(f"Column {name!r} has more than {DISTINCT_VALUES_MAX:,} distinct values.")
+    cells = pa.chunked_array(chunks, pa.large_string())
+    return pa.chunked_array([*chunks, _split_words(cells)]) if with_words else cells
+
+
+def _split_words(cells: Any) -> Any:
+    """Return the words in a column's first values, so that a name is also found in a greeting or a full name."""
+    from comity.steps.tables.arrow import pa, pc
+
+    # Numbers, dates, and single words are most of the values, and have nothing to split.
+    first = cells[:ORDERED_ROWS_MAX].drop_null()
+    first = first.filter(pc.invert(pc.match_substring_regex(first, _NOTHING_TO_SPLIT)))
+    words: list[str] = []
+    for value in first.to_pylist():
+        words += (word for word in _WORD.findall(value) if word != value)
+        # A user name or a hyphenated name has more than letters.
+        tokens = (token.strip(",.;:!?()\"'") for token in value.split())
+        words += (token for token in tokens if token != value and not token.isalpha() and _WORD.search(token))
+    return pa.array(words, pa.large_string())
+
+
+def open_column(engine: Engine, table: str, name: str, asset: str, personal_label: str) -> InputColumn:
+    """Wrap a table's column, which is fetched only when it is needed."""
+    from comity.steps.enforcement.copy_matching import InputColumn
+    from comity.steps.tables.column_values import LazyColumn
+
+    column = InputColumn(asset, personal_label or name, is_classified=bool(personal_label))
+    fetch = partial(_fetch_values, engine, table, name, with_words=not personal_label)
+    column.unhashed.append(LazyColumn(name, 1, fetch))
+    return column
+
+
+class ColumnCache:
+    """Lets a process that changes no table fetch each personal column once for all of the models downstream."""
+
+    def __init__(self) -> None:
+        self._columns: dict[tuple[str, str], InputColumn] = {}
+        self._rows = 0
+
+    def open_column(self, engine: Engine, table: str, name: str, asset: str, label: str) -> InputColumn:
+        if (table, name) not in self._columns:
+            if self._rows > CACHED_ROWS_MAX:
+                self._columns.clear()
+                self._rows = 0
+            column = open_column(engine, table, name, asset, label)
+            # This fetches the values, so that a column whose query has failed is never reused.
+            self._rows += column.row_count
+            self._columns[table, name] = column
+        return self._columns[table, name]
+
+
+def _match_values(
+    name: str, values: Any, inputs: list[InputColumn], sources: list[InputColumn]
+) -> Iterable[CopyMatch]:
+    from comity.steps.enforcement.copy_matching import find_copied_columns
+    from comity.steps.tables.column_values import LazyColumn
+
+    # Any loaded column that isn't a source can explain a match, which a personal column must never do.
+    loaded = [*sources, *(each for each in inputs if not each.is_classified)]
+    return find_copied_columns([LazyColumn(name, len(values), lambda: values)], loaded, lambda _: sources)
+
+
+def find_copies(engine: Engine, rows: str, names: list[str], inputs: list[InputColumn]) -> dict[str, str]:
+    """Return a phrase for each of the columns in `names` that copies a personal input column."""
+    reasons: dict[str, str] = {}
+    for name in names:
+        sources = [each for each in inputs if each.is_classified and each.name.lower() != name.lower()]
+        # This fetches the values, outside `find_copied_columns`, which would hide a database's error.
+        sources = [each for each in sources if each.distinct_count]
+        if not sources:
+            continue
+        cells = _fetch_values(engine, rows, name)
+        # Counts and labels often coincide with personal values, but a whole column of dates rarely does.
+        has_dates = any(map(_DATE.match, cells.drop_null()[:1].to_pylist()))
+        for values in (cells, _split_words(cells)):
+            for match in _match_values(name, values, inputs, sources):
+                if match.extent != "doubtful" or has_dates:
+                    reasons.setdefault(name, f"has values from `{match.source.name}` in {match.source.asset}")
+    return reasons

@@ -1,0 +1,87 @@
+"""Searches the dbt tables of an adoption for personal values in columns that have no such class.
+
+An adopted column gets its classes from the model's current SQL, but its rows may come from older SQL or a manual edit.
+"""
+
+from __future__ import annotations
+
+from comity.node.client import PermittedOutput
+from comity.protocol.decision_inputs.column_classes import WILDCARD, compute_policy_column_key
+from comity.steps.dbt.untraced_values import format_copies
+from comity.steps.engines.engine_base import EngineFailedError
+from comity.steps.engines.lost_classes import compute_column_key_hex
+from comity.steps.stored_data.dbt_partitions import DbtPartition
+from comity.steps.stored_data.project import SelectedPartition, StoredProject
+from comity.steps.stored_data.upstream_classes import UpstreamClasses, list_with_ancestors
+from comity.steps.tables.formats import as_sentence
+
+
+class AdoptedCopies:
+    """The comparisons of one adoption."""
+
+    def __init__(self, project: StoredProject) -> None:
+        self._project = project
+        self.traced: dict[str, UpstreamClasses] = {}
+        """The classes of the assets to adopt, and of those upstream."""
+        self._reasons: dict[str, str] = {}
+        """Why each compared asset can't be adopted, or an empty string. Its partitions share one table."""
+
+    def list_personal_keys(self, selected: SelectedPartition) -> list[str]:
+        """Return the keys of the personal columns with which a partition must be compared."""
+        name = selected.asset.name
+        # A developer may have no access to production's personal columns.
+        if self._project.options.is_deferred or name not in self._project.dbt.assets:
+            return []
+        if name in self._reasons:
+            return []
+        keys = set[str]()
+        for ancestor in self.traced.keys() & self._list_ancestors(name):
+            keys.update(map(_compute_key, self.traced[ancestor].personal))
+        return sorted(keys)
+
+    def compare(self, selected: SelectedPartition, permitted: PermittedOutput, keys: list[str]) -> None:
+        """Search a partition's table, and remember the result for `explain`."""
+        self._reasons[selected.asset.name] = self._search_table(selected, permitted, keys)
+
+    def _search_table(self, selected: SelectedPartition, permitted: PermittedOutput, keys: list[str]) -> str:
+        rebuild = "Materialize the asset again"
+        if selected.asset.is_incremental:
+            rebuild += ", with --full-refresh unless it is a snapshot"
+        uncompared = "Its rows can't be compared with the personal columns upstream."
+        if not isinstance(selected.stored, DbtPartition):
+            return f"{uncompared} {as_sentence(selected.stored.unreadable_reason)} {rebuild}."
+        try:
+            found = selected.stored.table.find_copies(permitted, keys)
+        except EngineFailedError as exc:
+            return f"{uncompared} {as_sentence(str(exc))} {rebuild}."
+        # A permit that lists its columns doesn't show their classes.
+        personal = self.traced[selected.asset.name].personal if permitted.export is None else ()
+        copies = {name: reason for name, reason in found.items() if name not in personal}
+        if not copies:
+            return ""
+        return (
+            f"Its column {format_copies(copies)}, which the model's SQL doesn't explain. {rebuild}. To keep the"
+            " values, declare `meta: {comity: {data_class: personal}}` for the column instead."
+        )
+
+    def explain(self, selected: SelectedPartition) -> str:
+        """Return why a partition can't be adopted, or an empty string. A reader may have transformed a copy."""
+        name = selected.asset.name
+        if reason := self._reasons.get(name):
+            return reason
+        failed = {each for each, reason in self._reasons.items() if reason}
+        if failed and (upstream := failed.intersection(self._list_ancestors(name))):
+            return (
+                f"It depends on {min(upstream)}, which may have personal values without their class. Materialize"
+                " both again."
+            )
+        return ""
+
+    def _list_ancestors(self, name: str) -> list[str]:
+        return list_with_ancestors(self._project, self._project.parents.get(name, ()))
+
+
+def _compute_key(name: str) -> str:
+    return (
+        compute_policy_column_key(name).hex() if name.startswith(WILDCARD) else compute_column_key_hex(name)
+    )
