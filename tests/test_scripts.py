@@ -48,6 +48,7 @@ def test_bench_usage_error_lists_available_benchmarks(arguments: list[str]) -> N
         "attest",
         "audit",
         "bridge",
+        "commands",
         "contacts",
         "copies",
         "cost",

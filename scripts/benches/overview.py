@@ -20,20 +20,15 @@ from playwright.sync_api import Page, sync_playwright
 from benches.bridge import Coalition
 from benches.figures import build_metric, compute_percentile, describe_machine, format_metrics
 from benches.grow import DECISION_TIMEOUT_S, run_small_step
-from benches.past import add_past_decisions
+from benches.history import build_history_policy, create_history
 from browser import CHROMIUM_FLAGS, find_chromium
 from comity.node.client import NodeClient
 from comity.node.node_dir.config import read_config, write_config
-from comity.node.store.rows import DAY_S
-from comity.protocol.bodies.governance import AssetRule, ColumnClass, Export
+from comity.node.node_dir.node_directory import NodeDirectory
 from command_line import run_comity
 from in_process_nodes import create_short_temp_dir
-from memory_coalition import build_policy_body
 from organizations import find_free_ports
-from study_coalitions import BASE
 
-COLUMNS = ("email", *(f"measure_{number}" for number in range(11)))
-HISTORY_S = 90 * DAY_S
 PAGES = {
     "overview": ("#/overview/92", "#flows"),
     "decisions": ("#/decided", "#chart"),
@@ -45,21 +40,9 @@ PAGES = {
 IDLE_STEPS = 200
 
 
-def create_history(coalition: Coalition, options: argparse.Namespace) -> None:
-    """Give the first node its internal assets and its exports, with the same number of decisions for each."""
-    home = coalition.homes[0]
+def enable_web_ui(home: NodeDirectory) -> None:
     listen = f"127.0.0.1:{find_free_ports(1)[0]}"
     write_config(home.config, replace(read_config(home.config), page_listen=listen), replace=True)
-    coalition.start()
-    coalition.issue_automation_credential(home)
-    for folder, assets in (("plain", options.assets - options.exports), ("out", options.exports)):
-        if decisions := options.size * assets // options.assets:
-            run_small_step(NodeClient.from_directory(home.path), f"{folder}/model", folder, COLUMNS)
-            coalition.stop(0)
-            add_past_decisions(
-                coalition.homes, 0, decisions, HISTORY_S, HISTORY_S // decisions, (folder, assets)
-            )
-            coalition.restart_and_wait_until_voting(0)
 
 
 def measure_page(page: Page, address: str, name: str) -> float:
@@ -107,17 +90,11 @@ def main() -> None:
     )
     options = parser.parse_args()
     load = os.getloadavg()[0]
-    classes = (ColumnClass("email", "personal"),)
-    entries = (
-        AssetRule(
-            "*/out/**", "outgoing", column_classes=classes, export=Export(False, COLUMNS, personal=("email",))
-        ),
-        AssetRule("*/plain/**", "internal", column_classes=classes),
-    )
     with create_short_temp_dir() as folder:
-        coalition = Coalition(folder, 2, build_policy_body(BASE, assets=entries, critical=("closed",)))
+        coalition = Coalition(folder, 2, build_history_policy())
         try:
-            create_history(coalition, options)
+            enable_web_ui(coalition.homes[0])
+            create_history(coalition, options.size, assets=options.assets, exports=options.exports)
             with sync_playwright() as driver:
                 chromium = driver.chromium.launch(executable_path=find_chromium(), args=list(CHROMIUM_FLAGS))
                 samples = measure(coalition, chromium.new_page(), options.rounds)

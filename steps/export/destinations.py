@@ -70,15 +70,13 @@ class _Transfer:
 
     def __init__(self, before_commit: Callable[[], None]) -> None:
         self._before_commit = before_commit
-        self.digest = hashlib.sha256()
         self.size = 0
         self.may_have_committed = False
         self.is_canceled = False
         self.has_left_file = False
 
-    def measure(self, chunks: Iterator[bytes]) -> Iterator[bytes]:
+    def count_bytes(self, chunks: Iterator[bytes]) -> Iterator[bytes]:
         for chunk in filter(None, chunks):
-            self.digest.update(chunk)
             self.size += len(chunk)
             yield chunk
 
@@ -160,7 +158,10 @@ def upload_file(
         source.seek(start)
     transfer = _Transfer(before_commit)
     chunks = read_verified_chunks(source, expected_sha256, on_progress)
-    chunks = transfer.measure(compress_chunks(chunks) if destination.is_gzipped else chunks)
+    compressed_digest = hashlib.sha256()
+    if destination.is_gzipped:
+        chunks = _hash_chunks(compress_chunks(chunks), compressed_digest.update)
+    chunks = transfer.count_bytes(chunks)
     senders = {"": _send_to_disk, "s3": _send_to_s3, "sftp": _send_to_sftp}
     send = _send_directly if is_direct else senders.get(destination.scheme, _send_to_object_store)
     try:
@@ -179,7 +180,15 @@ def upload_file(
         # An SFTP server can read a temporary file while it is being written.
         is_exposed = destination.scheme == "sftp" and transfer.size > 0
         on_end(transfer.may_have_committed or transfer.has_left_file or is_exposed)
-    return UploadedFile(transfer.digest.hexdigest(), transfer.size)
+    # Uncompressed bytes have just been compared with the expected digest.
+    sha256 = compressed_digest.hexdigest() if destination.is_gzipped else expected_sha256
+    return UploadedFile(sha256, transfer.size)
+
+
+def _hash_chunks(chunks: Iterator[bytes], update: Callable[[bytes], None]) -> Iterator[bytes]:
+    for chunk in chunks:
+        update(chunk)
+        yield chunk
 
 
 def _require_local_destination(path: Path) -> None:
