@@ -1,16 +1,27 @@
 """Fetches columns through dbt's connection, and finds those that copy the values of a personal column.
 
-`steps/dbt/untraced_values.py` decides which tables are compared.
+`steps/dbt/untraced_values.py` and `steps/dbt/unrecorded_values.py` decide which tables are compared.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from comity.libraries.sql_tracing.dbt_manifest import read_dbt_columns
+from comity.node.client import PermittedOutput
+from comity.protocol.decision_inputs.column_classes import PERSONAL
+from comity.steps.dbt.model import DbtModel
+from comity.steps.enforcement.column_names import find_replaced_columns
 from comity.steps.engines.engine_base import Engine, EngineFailedError
+from comity.steps.engines.lost_classes import (
+    compute_column_key_hex,
+    compute_matching_hex_keys,
+    split_column_keys,
+)
 
 if TYPE_CHECKING:
     from comity.steps.enforcement.copy_matching import CopyMatch, InputColumn
@@ -19,11 +30,35 @@ ORDERED_ROWS_MAX: Final = 100_000
 """The number of rows up to which a column is fetched whole, because order and frequencies are evidence of a copy."""
 DISTINCT_VALUES_MAX: Final = 10_000_000
 """The number of distinct values that are fetched from a longer column. They have to fit in memory."""
-CACHED_ROWS_MAX: Final = 20_000_000
-"""The number of value hashes at which a `ColumnCache` is emptied. Each takes up to 24 bytes."""
 _DATE: Final = re.compile(r"\d{4}-\d\d-\d\d")
 _NOTHING_TO_SPLIT: Final = r"^(?:[A-Za-z]*|[-+:. 0-9]*)$"
 _WORD: Final = re.compile(r"[^\W\d_]{2,}")
+
+
+def hide_values(engine: Engine) -> AbstractContextManager[None]:
+    return engine.translate_errors("A query failed", hide_values=True)
+
+
+def has_key(name: str, keys: set[str]) -> bool:
+    return not keys.isdisjoint(compute_matching_hex_keys(name))
+
+
+def list_declared_keys(manifest: Any, key: str) -> set[str]:
+    """Return the keys of the columns that a table's `meta` declares as personal."""
+    declared = read_dbt_columns(manifest.flat_graph, key, with_sources=False).classes
+    return {compute_column_key_hex(name) for name in declared if declared[name] == PERSONAL}
+
+
+def list_unclassified_columns(model: DbtModel, permitted: PermittedOutput, manifest: Any) -> list[str]:
+    """List the columns of a model's table that are neither personal, nor masked, nor added by dbt."""
+    names = model.find_table_columns(model.stored_rows) or []
+    keys = list_declared_keys(manifest, model.id)
+    for entry in permitted.classed:
+        if entry.column_class == PERSONAL:
+            keys |= split_column_keys(entry.made)
+    names = [name for name in names if model.engine.fold_case(name) not in model.bookkeeping_columns]
+    replaced = find_replaced_columns(names, permitted)
+    return [name for name in names if not has_key(name, keys) and name not in replaced]
 
 
 def find_node_table(adapter: Any, node: Any) -> str:
@@ -82,25 +117,6 @@ def open_column(engine: Engine, table: str, name: str, asset: str, personal_labe
     fetch = partial(_fetch_values, engine, table, name, with_words=not personal_label)
     column.unhashed.append(LazyColumn(name, 1, fetch))
     return column
-
-
-class ColumnCache:
-    """Lets a process that changes no table fetch each personal column once for all of the models downstream."""
-
-    def __init__(self) -> None:
-        self._columns: dict[tuple[str, str], InputColumn] = {}
-        self._rows = 0
-
-    def open_column(self, engine: Engine, table: str, name: str, asset: str, label: str) -> InputColumn:
-        if (table, name) not in self._columns:
-            if self._rows > CACHED_ROWS_MAX:
-                self._columns.clear()
-                self._rows = 0
-            column = open_column(engine, table, name, asset, label)
-            # This fetches the values, so that a column whose query has failed is never reused.
-            self._rows += column.row_count
-            self._columns[table, name] = column
-        return self._columns[table, name]
 
 
 def _match_values(

@@ -21,17 +21,16 @@ from comity.node.client import PermittedOutput
 from comity.protocol.errors import ComityError
 from comity.steps.dbt.backups import list_backups
 from comity.steps.dbt.built_relation import open_relation
-from comity.steps.dbt.column_copies import ColumnCache
 from comity.steps.dbt.inspection_messages import RESPONSE_PREFIX, TableRequest, TableResponse
 from comity.steps.dbt.internals import describe_manifest
 from comity.steps.dbt.model import DbtModel
-from comity.steps.dbt.plan import DbtPlan, ModelResult
+from comity.steps.dbt.plan import ModelResult
 from comity.steps.dbt.relation_content import measure_relation
 from comity.steps.dbt.relations import identify_relation
 from comity.steps.dbt.scans import describe_content, measure_model, plan_scans
 from comity.steps.dbt.schema_tables import list_schema_tables
 from comity.steps.dbt.self_test import SelfTest
-from comity.steps.dbt.untraced_values import UntracedValues
+from comity.steps.dbt.unrecorded_values import UnrecordedValues
 from comity.steps.enforcement.obligations import NOT_ENFORCEABLE, is_withholding_data
 from comity.steps.engines.exports import build_skipped_scan_warnings
 from comity.steps.tables.formats import UnwritableError, build_unwritable_error
@@ -80,7 +79,7 @@ class _TableInspector:
         self._adapter = adapter
         self._manifest = manifest
         self._self_test = SelfTest()
-        self._values = UntracedValues(DbtPlan({}, [], "", None), manifest, ColumnCache())
+        self._values = UnrecordedValues(manifest)
         self._lock_wait_s = LOCK_WAIT_S
         self._connection_error = ""
         profile = adapter.config.credentials
@@ -151,14 +150,14 @@ class _TableInspector:
         return self._connection_error
 
     def _read_table(self, model: DbtModel, request: TableRequest) -> TableResponse:
+        if request.permitted is not None and request.action == "find_copies":
+            copies = self._values.find_copies(model, request.permitted, set(request.personal_keys))
+            return TableResponse(copies=copies)
         with (
             model.engine.translate_errors(f"Cannot read {model.name}", hide_values=True),
             model.read_committed_state(),
         ):
             model.engine.start_snapshot(model.name)
-            if request.permitted is not None and request.action == "find_copies":
-                copies = self._values.find_unrecorded_copies(model, request.permitted, request.personal_keys)
-                return TableResponse(copies=copies)
             if request.permitted is not None:
                 return self._check_table(model, request.permitted, should_measure=request.action == "measure")
             if request.action == "hash":

@@ -8,7 +8,7 @@ searched for personal values. This module also explains how to remove such a cla
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Any
+from typing import Any, Final
 
 from comity.libraries.sql_tracing.dbt_manifest import may_retain_older_rows
 from comity.libraries.sql_tracing.dbt_support import STANDARD_MATERIALIZATIONS
@@ -26,6 +26,10 @@ from comity.steps.dbt.untraced_values import UntracedValues, format_copies
 from comity.steps.engines.engine_base import EngineFailedError, EngineUnavailableError
 from comity.steps.engines.lost_classes import compute_matching_hex_keys, split_column_keys
 from comity.steps.tables.formats import UnwritableError, as_sentence
+
+_UNCOMPARED: Final = (
+    "The table has rows without a record, which can't be compared with the personal columns upstream."
+)
 
 
 def _may_retain_rows(model: DbtModel) -> bool:
@@ -58,36 +62,25 @@ def check_unrecorded_rows(
     if comparison == "same":
         return
 
-    # Rows from a build that the node knows of, or that a hash has revealed, are checked after this build.
-    is_overwritten = comparison == "changed" or (builds.is_known and builds.has_other_code)
     if not is_waived:
         require_known_classes(model, manifest, builds, untraced.list_comparable_inputs(model))
+
+    # Anything may have written a table that has changed since its record, or has never had one.
+    copies: dict[str, str] = {}
+    is_overwritten = comparison == "changed" or (builds.is_known and builds.has_other_code)
+    if comparison == "changed" or not any(map(model.relation.is_same, builds.relations)):
+        try:
+            copies = untraced.find_unrecorded_copies(model, permitted)
+        except EngineUnavailableError:
+            raise
+        except (EngineFailedError, UnwritableError) as exc:
+            if not is_waived:
+                raise build_unknown_classes_error(model, f"{_UNCOMPARED} {as_sentence(str(exc))}") from None
+            # The comparison after the build would fail too, and make every column personal.
+            is_overwritten = False
     if is_overwritten:
         untraced.mark_overwritten(model)
-
-    # A table that has never had a record may come from any earlier version of the project.
-    copies: dict[str, str] = {}
-    if not (is_overwritten or any(map(model.relation.is_same, builds.relations))):
-        copies = _find_copies(model, permitted, untraced, is_waived=is_waived)
     _require_classes(model, permitted, builds, copies)
-
-
-def _find_copies(
-    model: DbtModel, permitted: PermittedOutput, untraced: UntracedValues, *, is_waived: bool
-) -> dict[str, str]:
-    try:
-        with model.read_committed_state():
-            return untraced.find_unrecorded_copies(model, permitted)
-    except EngineUnavailableError:
-        raise
-    except (EngineFailedError, UnwritableError) as exc:
-        if is_waived:
-            return {}
-        problem = (
-            "The table has rows without a record, and they can't be compared with the personal columns upstream."
-            f" {as_sentence(str(exc))}"
-        )
-        raise build_unknown_classes_error(model, problem) from None
 
 
 def _require_classes(

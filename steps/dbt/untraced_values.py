@@ -8,29 +8,36 @@ are affected, because the rows can outlast the code.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import AbstractContextManager, suppress
+from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
-from comity.libraries.sql_tracing.dbt_manifest import find_dbt_ancestors, read_dbt_columns
+from comity.libraries.sql_tracing.dbt_manifest import find_dbt_ancestors
 from comity.node.client import CodedReason, ColumnAnnotationSpec, PermittedOutput
 from comity.node.client.problems import format_truncated_list
 from comity.protocol.decision_inputs.column_classes import PERSONAL, PLAIN, filter_listed_columns
-from comity.steps.dbt.column_copies import ColumnCache, find_copies, find_node_table, open_column
+from comity.steps.dbt.column_copies import (
+    find_copies,
+    find_node_table,
+    has_key,
+    hide_values,
+    list_declared_keys,
+    list_unclassified_columns,
+    open_column,
+)
 from comity.steps.dbt.internals import describe_manifest
 from comity.steps.dbt.materializations import has_side_effects_when_read
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.plan import DbtPlan, ModelResult
 from comity.steps.dbt.quarantine import quarantine_relation
 from comity.steps.dbt.table_changes import drop_relation
+from comity.steps.dbt.unrecorded_values import UnrecordedValues
 from comity.steps.dbt.untraced_models import UNTRACED_CODE, UntracedModels
 from comity.steps.enforcement.column_names import find_replaced_columns
 from comity.steps.enforcement.export_checks import build_personal_data_error, get_columns_to_scan
 from comity.steps.engines.engine_base import Engine, EngineFailedError, EngineUnavailableError
 from comity.steps.engines.lost_classes import (
-    compute_column_key_hex,
-    compute_matching_hex_keys,
     split_column_keys,
 )
 from comity.steps.tables.formats import UnwritableError, as_sentence
@@ -42,14 +49,14 @@ _UNCOMPARED: Final = f"depends on {UNTRACED_CODE}, and can't be compared with it
 
 
 class UntracedValues:
-    """The check of one dbt process. dbt's threads can share an instance, unless it has a `cache`."""
+    """The check of one dbt process. dbt's threads can share an instance."""
 
-    def __init__(self, plan: DbtPlan, manifest: Any = None, cache: ColumnCache | None = None) -> None:
-        self._open_personal_column = cache.open_column if cache is not None else open_column
+    def __init__(self, plan: DbtPlan, manifest: Any = None) -> None:
         self._plan = plan
         self._manifest = manifest
         self._marked = dict(plan.relations.untraced_keys)
         """The `RelationBuild.untraced_keys` of each model that has them, including this command's builds."""
+        self._unrecorded = UnrecordedValues(manifest)
         self._with_copies = set[str]()
         """The models in which this command has found copies."""
         self._overwritten = {key for key, name in plan.names.items() if name in plan.relations.overwritten}
@@ -159,15 +166,15 @@ class UntracedValues:
         if permitted.export is not None or not (readable := self.list_compared_inputs(model)):
             return {}
         with model.read_committed_state():
-            names = self._list_unclassified_columns(model, permitted)
+            names = list_unclassified_columns(model, permitted, self._manifest)
             # A column stays in `reasons` unless a comparison clears it.
             reasons = dict.fromkeys(names, _UNCOMPARED)
-            with suppress(EngineFailedError, UnwritableError), _hide_values(model.engine):
+            with suppress(EngineFailedError, UnwritableError), hide_values(model.engine):
                 inputs = list(self._iter_input_columns(model, readable)) if names else []
                 if not sum(each.distinct_count for each in inputs if each.is_classified):
                     return {}
                 for name in () if has_side_effects_when_read(model) else names:
-                    with suppress(EngineFailedError, UnwritableError), _hide_values(model.engine):
+                    with suppress(EngineFailedError, UnwritableError), hide_values(model.engine):
                         found = _find_untraced_copies(model.engine, model.stored_rows, [name], inputs)
                         del reasons[name]
                         reasons |= found
@@ -175,41 +182,13 @@ class UntracedValues:
             self._with_copies.add(model.id)
         return reasons
 
-    def find_unrecorded_copies(
-        self, model: DbtModel, permitted: PermittedOutput, personal_keys: Iterable[str] = ()
-    ) -> dict[str, str]:
-        """Return a phrase for each column of a table without a record that copies a personal column upstream.
-
-        Call this in a transaction. `personal_keys` adds the personal columns that the plan doesn't show.
-
-        Raises:
-            `EngineFailedError` or `UnwritableError`: if the values can't be compared.
-        """
-        with _hide_values(model.engine):
-            upstream = self._list_upstream(model.id)
-            inputs = list(self._iter_input_columns(model, upstream, personal_keys))
-            if not any(each.is_classified for each in inputs):
-                return {}
-            # Unlike the lookup that follows, this raises an error if the table can't be read.
-            exempt = filter_listed_columns(model.engine.get_column_types(model.stored_rows), permitted.exempt)
-            allowed = permitted.filter_allowed_columns(self._list_unclassified_columns(model, permitted))
-            names = [name for name in allowed if name not in exempt]
-            return find_copies(model.engine, model.stored_rows, names, inputs)
-
-    def _list_unclassified_columns(self, model: DbtModel, permitted: PermittedOutput) -> list[str]:
-        names = model.find_table_columns(model.stored_rows) or []
-        keys = self._list_declared_keys(model.id)
-        for entry in permitted.classed:
-            if entry.column_class == PERSONAL:
-                keys |= split_column_keys(entry.made)
-        names = [name for name in names if model.engine.fold_case(name) not in model.bookkeeping_columns]
-        replaced = find_replaced_columns(names, permitted)
-        return [name for name in names if not _has_key(name, keys) and name not in replaced]
-
-    def _list_declared_keys(self, key: str) -> set[str]:
-        """Return the keys of the columns that a table's `meta` declares as personal."""
-        declared = read_dbt_columns(self._manifest.flat_graph, key, with_sources=False).classes
-        return {compute_column_key_hex(name) for name in declared if declared[name] == PERSONAL}
+    def find_unrecorded_copies(self, model: DbtModel, permitted: PermittedOutput) -> dict[str, str]:
+        """Search a model's existing table before its build. See `UnrecordedValues.find_copies`."""
+        keys = self._collect_personal_keys(self._list_upstream(model.id))
+        keys |= split_column_keys(self._plan.relations.personal_keys)
+        if copies := self._unrecorded.find_copies(model, permitted, keys):
+            self._with_copies.add(model.id)
+        return copies
 
     def remove_copies_after_build(self, model: DbtModel, permitted: PermittedOutput) -> CodedReason | None:
         """Check an export whose query didn't show all of its values, and return the cause if it is refused."""
@@ -237,7 +216,7 @@ class UntracedValues:
         if not names:
             return
         try:
-            with _hide_values(engine):
+            with hide_values(engine):
                 inputs = list(self._iter_input_columns(model, readable))
                 reasons = _find_untraced_copies(engine, rows, names, inputs)
         except EngineUnavailableError:
@@ -250,13 +229,11 @@ class UntracedValues:
             hint = " If the copy is a mistake, correct that code and rebuild its model instead."
             raise CopyError(build_personal_data_error(reasons, permitted, hint).cause)
 
-    def _iter_input_columns(
-        self, model: DbtModel, readable: set[str], personal_keys: Iterable[str] = ()
-    ) -> Iterator[InputColumn]:
+    def _iter_input_columns(self, model: DbtModel, readable: set[str]) -> Iterator[InputColumn]:
         """Yield the personal columns that untraced code can read, and the columns that could explain a match."""
         untraced = self._untraced
         upstream = self._list_upstream(model.id)
-        keys = self._collect_personal_keys(upstream | readable).union(personal_keys)
+        keys = self._collect_personal_keys(upstream | readable)
         keys |= split_column_keys(self._plan.relations.personal_keys)
         classified = self._collect_personal_keys(upstream | readable, with_other_classes=True)
         written = untraced.inputs.keys() | self._marked.keys()
@@ -272,15 +249,15 @@ class UntracedValues:
             is_concurrent = key not in upstream and (key in self._plan.models or key in self._plan.predicted)
             if is_concurrent and model.find_table_columns(table) is None:
                 continue
-            own_keys = keys | self._list_declared_keys(key)
-            renamed = {new for old, new in untraced.renamed.get(key, ()) if _has_key(old, own_keys)}
+            own_keys = keys | list_declared_keys(self._manifest, key)
+            renamed = {new for old, new in untraced.renamed.get(key, ()) if has_key(old, own_keys)}
             for name in model.engine.get_column_types(table):
-                is_personal = _has_key(name, own_keys)
+                is_personal = has_key(name, own_keys)
                 if key in readable and (is_personal or name.lower() in renamed):
                     # The node has already decided on an export's column that has a personal column's name.
                     label = name if is_personal else f"{name} (renamed by a hook)"
-                    yield self._open_personal_column(model.engine, table, name, node.name, label)
-                elif is_original and not is_personal and not _has_key(name, classified):
+                    yield open_column(model.engine, table, name, node.name, label)
+                elif is_original and not is_personal and not has_key(name, classified):
                     yield open_column(model.engine, table, name, node.name, "")
 
 
@@ -299,10 +276,6 @@ def _add_outcome(cause: CodedReason, outcome: str) -> CodedReason:
     return replace(cause, message=f"{as_sentence(cause.message)} {outcome}")
 
 
-def _hide_values(engine: Engine) -> AbstractContextManager[None]:
-    return engine.translate_errors("A query failed", hide_values=True)
-
-
 def annotate_copies(names: Iterable[str]) -> list[ColumnAnnotationSpec]:
     return [ColumnAnnotationSpec(name, [PERSONAL]) for name in sorted(names)]
 
@@ -318,7 +291,3 @@ def describe_copies(reasons: Mapping[str, str]) -> CodedReason:
         " declare `meta: {comity: {data_class: personal}}` for each, so that builds need no follow-up decision."
     )
     return CodedReason("columns_undeclared", message=message)
-
-
-def _has_key(name: str, keys: set[str]) -> bool:
-    return not keys.isdisjoint(compute_matching_hex_keys(name))

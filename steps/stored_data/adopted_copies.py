@@ -5,11 +5,15 @@ An adopted column gets its classes from the model's current SQL, but its rows ma
 
 from __future__ import annotations
 
+from functools import cached_property
+
 from comity.node.client import PermittedOutput
+from comity.node.client.relation_schemas import RelationsRequest
+from comity.node.client.stored_data_client import fetch_relations
 from comity.protocol.decision_inputs.column_classes import WILDCARD, compute_policy_column_key
 from comity.steps.dbt.untraced_values import format_copies
 from comity.steps.engines.engine_base import EngineFailedError
-from comity.steps.engines.lost_classes import compute_column_key_hex
+from comity.steps.engines.lost_classes import compute_column_key_hex, split_column_keys
 from comity.steps.stored_data.dbt_partitions import DbtPartition
 from comity.steps.stored_data.project import SelectedPartition, StoredProject
 from comity.steps.stored_data.upstream_classes import UpstreamClasses, list_with_ancestors
@@ -26,22 +30,25 @@ class AdoptedCopies:
         self._reasons: dict[str, str] = {}
         """Why each compared asset can't be adopted, or an empty string. Its partitions share one table."""
 
-    def list_personal_keys(self, selected: SelectedPartition) -> list[str]:
-        """Return the keys of the personal columns with which a partition must be compared."""
-        name = selected.asset.name
-        # A developer may have no access to production's personal columns.
-        if self._project.options.is_deferred or name not in self._project.dbt.assets:
-            return []
-        if name in self._reasons:
-            return []
-        keys = set[str]()
-        for ancestor in self.traced.keys() & self._list_ancestors(name):
-            keys.update(map(_compute_key, self.traced[ancestor].personal))
-        return sorted(keys)
+    @cached_property
+    def _policy_keys(self) -> set[str]:
+        """The columns that are personal in any model. They count in sources too, which the policy may not cover."""
+        request = RelationsRequest(defined=list(self._project.dbt.assets))
+        return split_column_keys(fetch_relations(self._project.client, request).personal_keys)
 
-    def compare(self, selected: SelectedPartition, permitted: PermittedOutput, keys: list[str]) -> None:
+    def needs_comparison(self, selected: SelectedPartition) -> bool:
+        model = self._project.dbt.assets.get(selected.asset.name)
+        # A developer may have no access to production's personal columns.
+        if model is None or self._project.options.is_deferred:
+            return False
+        return not model.id.startswith("seed.") and model.name not in self._reasons
+
+    def compare(self, selected: SelectedPartition, permitted: PermittedOutput) -> None:
         """Search a partition's table, and remember the result for `explain`."""
-        self._reasons[selected.asset.name] = self._search_table(selected, permitted, keys)
+        keys = set(self._policy_keys)
+        for ancestor in self.traced.keys() & self._list_ancestors(selected.asset.name):
+            keys.update(map(_compute_key, self.traced[ancestor].personal))
+        self._reasons[selected.asset.name] = self._search_table(selected, permitted, sorted(keys))
 
     def _search_table(self, selected: SelectedPartition, permitted: PermittedOutput, keys: list[str]) -> str:
         rebuild = "Materialize the asset again"
@@ -49,13 +56,14 @@ class AdoptedCopies:
             rebuild += ", with --full-refresh unless it is a snapshot"
         uncompared = "Its rows can't be compared with the personal columns upstream."
         if not isinstance(selected.stored, DbtPartition):
-            return f"{uncompared} {as_sentence(selected.stored.unreadable_reason)} {rebuild}."
+            return f"{uncompared} {as_sentence(selected.stored.unreadable_reason)} {rebuild}." if keys else ""
         try:
             found = selected.stored.table.find_copies(permitted, keys)
         except EngineFailedError as exc:
             return f"{uncompared} {as_sentence(str(exc))} {rebuild}."
         # A permit that lists its columns doesn't show their classes.
-        personal = self.traced[selected.asset.name].personal if permitted.export is None else ()
+        own = self.traced.get(selected.asset.name)
+        personal = own.personal if own is not None and permitted.export is None else ()
         copies = {name: reason for name, reason in found.items() if name not in personal}
         if not copies:
             return ""

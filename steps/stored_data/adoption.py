@@ -273,9 +273,9 @@ class _Adoption:
     ) -> Iterator[SelectedPartition]:
         """Skip and yield the partitions that have personal values without their class, or are derived from any."""
         for number, selected in enumerate(partitions, 1):
-            if keys := self.copies.list_personal_keys(selected):
+            if self.copies.needs_comparison(selected):
                 self.say(f"comparing {selected.asset.display_name} ({number:,} of {len(partitions):,})")
-                self.copies.compare(selected, _require_permitted(lifecycle, selected), keys)
+                self.copies.compare(selected, _require_permitted(lifecycle, selected))
         for selected in partitions:
             if reason := self.copies.explain(selected):
                 self.skip(selected, reason)

@@ -340,12 +340,15 @@ def _explain_lost_protection(
     core, record = replaced.records[0]
     is_view = bool(candidate.writes.view_sources)
     is_written = not is_adopted(core, find_original_version(core, record).body)
+    is_built_by_dbt = is_written and candidate.relation is not None
     for gap in gaps:
         if gap.kind in ("lost_write", "view_source"):
             return f"{gap.message} {gap.advice}"
         is_suspect = gap.kind == "audit_mode" or (gap.kind == "restore" and replaced.is_hashed)
         is_suspect |= gap.kind == "unfinished_start" and has_unfinished_build(core, record)
-        if is_suspect and (replaced.is_derived or (is_written and not candidate.is_readable) or is_view):
+        # A lost build of a dbt model may have had classes from a source that has no record.
+        is_derived = replaced.is_derived or (gap.kind == "restore" and is_built_by_dbt)
+        if is_suspect and (is_derived or (is_written and not candidate.is_readable) or is_view):
             return f"{gap.message} It may contain data that its record doesn't account for. {_REBUILD}"
     if is_view and replaced.is_hashed:
         return f"It is a view, and its rows no longer match its record. {_REBUILD}"

@@ -14,7 +14,7 @@ from comity.node.client.stored_data_schemas import INSPECTION_LABELS, get_inspec
 from dbt_locations import build_dbt_definitions
 from dbt_processes import DBT, run_dbt
 from dbt_shop import select
-from study_coalitions import build_policy_toml
+from study_coalitions import back_up_node, build_policy_toml, restore_node
 
 pytestmark = pytest.mark.slow
 
@@ -484,3 +484,56 @@ def test_hook_targets_are_remembered_although_the_job_in_audit_mode_is_killed(pr
     assert project.dbt("build").status == -signal.SIGKILL
 
     assert project.node.bridge.find_relations(RelationsRequest(defined=["history"])).hook_targets
+
+
+@pytest.fixture
+def gym(shop):
+    """A project whose sources aren't governed, as with the policy that `comity init` proposes."""
+    entries = {"*/feed": ENTRIES["*/feed"], "*/*": ENTRIES["*/customers"]}
+    shop.start(policy=build_policy_toml(entries))
+    (shop.folder / "models/repeat_buyers.sql").unlink()
+    (shop.folder / "models/schema.yml").write_text(
+        "sources: [{name: raw, tables: [{name: members}, {name: visits}, {name: missing}]}]"
+    )
+    shop.query("create schema raw")
+    shop.query(
+        "create table raw.members as select i as id, 'Zorb' || md5(i::text) as email from range(60) t(i)"
+    )
+    shop.query("create table raw.visits as select i as id, 'north' as region from range(60) t(i)")
+    shop.write(feed=select("history", materialized="table"))
+    return shop
+
+
+def write_visits(shop, area="region", *, joins_members=True):
+    join = " join {{ source('raw', 'members') }} using (id)" * joins_members
+    query = f"select id, {area} as area from {{{{ source('raw', 'visits') }}}}{join}"
+    shop.write(history="{{ config(materialized='incremental') }} " + query)
+
+
+@pytest.mark.parametrize("joins_members", [True, False])
+def test_copies_from_an_ungoverned_source_are_found_even_if_it_is_no_longer_read(gym, joins_members):
+    write_visits(gym, "email")
+    build_without_comity(gym)
+    write_visits(gym, joins_members=joins_members)
+
+    report = gym.node.comity("adopt", "*", "--dbt", gym.folder, status=1)
+    gym.dbt("build").expect(1, history="success", feed="error")
+
+    assert set(report["not_adoptable"]) == {"history", "feed"}
+    assert is_area_personal(gym)
+
+
+def test_rows_of_a_build_that_a_restore_lost_are_not_adopted(gym):
+    write_visits(gym)
+    gym.dbt("build").expect(0)
+    backup = back_up_node(gym.node)
+    write_visits(gym, "left(email, 6)")
+    gym.dbt("build").expect(1, history="success", feed="error")
+    write_visits(gym)
+    restore_node(gym.harness, gym.node, backup)
+    gym.node.comity("node", "restore", "--confirm")
+
+    report = gym.node.comity("adopt", "history", "--dbt", gym.folder, status=1)
+
+    assert report["not_adoptable"] == ["history"]
+    gym.dbt("build").expect(1, history="error")

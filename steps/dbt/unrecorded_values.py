@@ -1,0 +1,128 @@
+"""Searches a dbt table whose rows have no record for personal values, before a build keeps them or they are adopted.
+
+The SQL that produced such rows is unknown, and may have read a table that is no longer upstream. They are therefore
+compared with the personal columns of all sources and seeds, in addition to those of the models upstream.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+
+from comity.libraries.sql_tracing.dbt_manifest import find_dbt_ancestors
+from comity.node.client import PermittedOutput
+from comity.protocol.decision_inputs.column_classes import filter_listed_columns
+from comity.steps.dbt.column_copies import (
+    find_copies,
+    find_node_table,
+    has_key,
+    hide_values,
+    list_declared_keys,
+    list_unclassified_columns,
+    open_column,
+)
+from comity.steps.dbt.model import DbtModel
+
+if TYPE_CHECKING:
+    from comity.steps.enforcement.copy_matching import InputColumn
+
+CACHED_ROWS_MAX: Final = 20_000_000
+"""The number of values at which the fetched upstream columns are released. Each takes up to 24 bytes."""
+
+
+class UnrecordedValues:
+    """The searches of one dbt process, which share the columns that they fetch, and so run one at a time."""
+
+    def __init__(self, manifest: Any) -> None:
+        self._manifest = manifest
+        self._lock = threading.Lock()
+        self._tables: dict[str, tuple[str, list[str]]] = {}
+        """The SQL name and the columns of each upstream node's table."""
+        self._upstream: dict[tuple[str, str], InputColumn] = {}
+        self._originals: dict[str, list[InputColumn]] = {}
+        """The personal columns of each source and seed that wasn't upstream of the model that first needed it."""
+
+    def find_copies(
+        self, model: DbtModel, permitted: PermittedOutput, personal_keys: set[str]
+    ) -> dict[str, str]:
+        """Return a phrase for each allowed column that has a personal column's values but not its class.
+
+        Raises:
+            `EngineFailedError` or `UnwritableError`: if the table, or a personal column upstream, can't be fetched.
+        """
+        upstream = find_dbt_ancestors(self._manifest.flat_graph, [model.id]) - {model.id}
+        with self._lock:
+            if sum(column.row_count for column in self._upstream.values()) > CACHED_ROWS_MAX:
+                self._upstream.clear()
+            inputs = list(self._iter_other_originals(model, upstream, personal_keys))
+            with hide_values(model.engine), model.read_committed_state():
+                for key in sorted(upstream):
+                    inputs += self._iter_upstream_columns(model, key, personal_keys)
+                if not any(column.is_classified for column in inputs):
+                    return {}
+                # Unlike the lookup that follows, this raises an error if the table can't be read.
+                columns = model.engine.get_column_types(model.stored_rows)
+                exempt = filter_listed_columns(columns, permitted.exempt)
+                unclassified = list_unclassified_columns(model, permitted, self._manifest)
+                names = [
+                    name for name in permitted.filter_allowed_columns(unclassified) if name not in exempt
+                ]
+                return find_copies(model.engine, model.stored_rows, names, inputs)
+
+    def _iter_upstream_columns(
+        self, model: DbtModel, key: str, personal_keys: set[str]
+    ) -> Iterator[InputColumn]:
+        """Yield a table's personal columns and, for a source or seed, the others, which can explain a match."""
+        node = self._manifest.nodes.get(key) or self._manifest.sources.get(key)
+        if node is None:
+            return
+        if key not in self._tables:
+            table = find_node_table(model.adapter, node)
+            self._tables[key] = table, list(model.engine.get_column_types(table)) if table else []
+        table, names = self._tables[key]
+        keys = personal_keys | list_declared_keys(self._manifest, key)
+        for name in names:
+            if has_key(name, keys):
+                if (key, name) not in self._upstream:
+                    self._upstream[key, name] = _fetch_column(model, table, name, node.name)
+                yield self._upstream[key, name]
+            elif node.resource_type in ("source", "seed"):
+                yield open_column(model.engine, table, name, node.name, "")
+
+    def _iter_other_originals(
+        self, model: DbtModel, upstream: set[str], personal_keys: set[str]
+    ) -> Iterator[InputColumn]:
+        seeds = (node for node in self._manifest.nodes.values() if node.resource_type == "seed")
+        for node in (*self._manifest.sources.values(), *seeds):
+            key = node.unique_id
+            if key in upstream or key == model.id:
+                continue
+            if key not in self._originals:
+                keys = personal_keys | list_declared_keys(self._manifest, key)
+                self._originals[key] = _fetch_readable_columns(model, node, keys)
+            yield from self._originals[key]
+
+
+def _fetch_column(model: DbtModel, table: str, name: str, asset: str) -> InputColumn:
+    """Fetch a personal column at once, so that one whose query has failed is never reused."""
+    column = open_column(model.engine, table, name, asset, name)
+    column.hash_next_partition()
+    return column
+
+
+def _fetch_readable_columns(model: DbtModel, node: Any, keys: set[str]) -> list[InputColumn]:
+    """Fetch a table's personal columns, except those that this connection can't read, or that are too large."""
+    table = ""
+    names = list[str]()
+    # Each driver has its own exceptions, and an error may abort the transaction.
+    with suppress(Exception), model.read_committed_state():
+        table = find_node_table(model.adapter, node)
+        names = list(model.engine.get_column_types(table)) if table else []
+    columns: list[InputColumn] = []
+    for name in names:
+        if has_key(name, keys):
+            with suppress(Exception), model.read_committed_state():
+                columns.append(_fetch_column(model, table, name, node.name))
+    return columns
