@@ -234,7 +234,8 @@ class AuditModeStep:
             for key in keys:
                 manifest = get_dbt_manifest(get_asset_metadata(context, key)) or manifest
             reporter = RefusalReporter(self.client, self.request, self._dbt)
-            reporter.add_permits_to_plan(manifest)
+            settings = self.exports or StepExports(RetryingClient(self.client, 0.0), self.request, None)
+            reporter.add_permits_to_plan(manifest, settings)
             if is_production:
                 reporter.report_hook_targets(manifest)
         return self._dbt

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from importlib import import_module
 from typing import Any, Final
@@ -19,6 +20,8 @@ scopes: Any = import_module("sqlglot.optimizer.scope")
 _Node: Any = getattr(exp, "Expr", exp.Expression)
 
 ALL_SOURCES: Final = frozenset({ALL_COLUMNS})
+_DUCKDB_READER: Final = re.compile(r"(?i)read_\w+|\w+_scan|\w+_query|st_read\w*|query_table")
+"""Matches the DuckDB table functions that read a file or another database, and take only constants."""
 
 
 def list_nodes(tree: Any, *types: type) -> list[Any]:
@@ -62,8 +65,10 @@ class QueryTables:
         self.has_omitted = False
         self._omits_doubtful = omits_doubtful
         self._prefixes: dict[str, str] = {}
+        for call in list_nodes(tree, exp.Lateral, exp.TableFromRows):
+            _convert_source_function(call, dialect)
         for table in list_nodes(tree, exp.Table):
-            if table.this.find(exp.Column):
+            if _has_column_arguments(table, dialect):
                 continue
             if find_referenced_cte(table) is not None:
                 _wrap_aliased_cte_in_subquery(table)
@@ -88,7 +93,7 @@ class QueryTables:
                     visible_name: frozenset({self._prefixes.get(name, "") + column})
                     for visible_name, column in zip(names, real, strict=True)
                 }
-            table.set("alias", exp.TableAlias(this=exp.to_identifier(table.alias_or_name or name)))
+            table.set("alias", exp.TableAlias(this=exp.to_identifier(_get_alias(table, dialect) or name)))
             for key, value in (("this", exp.to_identifier(name)), ("db", None), ("catalog", None)):
                 table.set(key, value)
 
@@ -224,6 +229,63 @@ class QueryTables:
                 yield from {source.name} & self.unknown
             else:
                 yield from self._iter_starred_unknown_tables(source)
+
+
+def _convert_source_function(call: Any, dialect: str) -> None:
+    """Turn `LATERAL f(1)` or `TABLE(f(1))` into a table, because its values can't come from its arguments."""
+    is_custom = isinstance(call.this, (exp.Anonymous, exp.Dot, exp.Literal, exp.ReadCSV, exp.ReadParquet))
+    if not is_custom or not isinstance(call.parent, (exp.From, exp.Join)):
+        return
+    if call.find(exp.Select) or _has_column_arguments(call, dialect):
+        return
+    function = exp.TableFromRows(this=call.this) if isinstance(call, exp.TableFromRows) else call.this
+    call.replace(
+        exp.Table(this=function, **{key: call.args.get(key) for key in ("alias", "joins", "pivots")})
+    )
+
+
+def _follows_another_table(table: Any) -> bool:
+    """Check whether a table function is in a join or an expression, where it can refer to other tables' columns."""
+    parent = table.parent
+    while isinstance(parent, (exp.From, exp.Select, exp.Subquery, exp.SetOperation, exp.CTE, exp.With)):
+        parent = parent.parent
+    return parent is not None
+
+
+def _has_column_arguments(table: Any, dialect: str) -> bool:
+    """Check whether a table is a function of other tables' columns, rather than a source of its own.
+
+    sqlglot also parses an option as a column, such as `header` in `read_csv('a.csv', header = true)`.
+    """
+    function = table.this
+    columns = list_nodes(function, exp.Column)
+    # ClickHouse has no lateral joins, so a name in `s3(url, CSV)` is never a column.
+    if not columns or dialect == "clickhouse":
+        return False
+    if not (function.find(exp.Select) or _follows_another_table(table)):
+        return False
+    if dialect != "duckdb" or not isinstance(function, exp.Func):
+        return True
+    if _DUCKDB_READER.fullmatch(
+        function.name if isinstance(function, exp.Anonymous) else function.sql_name()
+    ):
+        return False
+    return not all(_is_option_name(column, function) for column in columns)
+
+
+def _is_option_name(column: Any, function: Any) -> bool:
+    option = column.parent
+    is_left_side = isinstance(option, exp.EQ) and option.this is column
+    return is_left_side and option.parent is function and not column.table
+
+
+def _get_alias(table: Any, dialect: str) -> str:
+    """Return the name by which a query refers to a table. DuckDB names a file after its stem."""
+    if isinstance(table.this, exp.TableFromRows):
+        return str(table.alias)
+    if dialect == "duckdb" and not table.alias and not table.db and "." in table.name:
+        return str(table.name.rpartition("/")[2].partition(".")[0])
+    return str(table.alias_or_name)
 
 
 def _get_series_column_name(table: Any, dialect: str) -> str:

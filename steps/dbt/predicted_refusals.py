@@ -60,10 +60,10 @@ from comity.steps.dbt.undeclared_exports import UndeclaredExports
 from comity.steps.dbt.untraced_models import UntracedModels
 from comity.steps.dbt.untraced_values import UntracedValues, annotate_copies
 from comity.steps.enforcement.column_names import find_allowed_columns
-from comity.steps.enforcement.export_checks import require_allowlist, require_no_keys_or_ssns
+from comity.steps.enforcement.export_checks import require_allowlist, require_no_pii
 from comity.steps.enforcement.obligations import NOT_ENFORCEABLE
 from comity.steps.engines.contents import EngineRows
-from comity.steps.lifecycle.exports import send_audit_column_report
+from comity.steps.lifecycle.exports import StepExports, send_audit_column_report
 from comity.steps.node_access.retrying_client import RetryingClient
 from comity.steps.tables.formats import UnwritableError
 
@@ -78,7 +78,7 @@ class RefusalReporter:
         self._request = request
         self._models = models
 
-    def add_permits_to_plan(self, manifest: Mapping[str, Any]) -> None:
+    def add_permits_to_plan(self, manifest: Mapping[str, Any], exports: StepExports) -> None:
         """Make dbt check each model against its predicted permit, and report the refusals that are already certain."""
         try:
             by_name, way = self._fetch_permits()
@@ -87,7 +87,7 @@ class RefusalReporter:
         predicted: dict[str, PermittedOutput] = {}
         for name in by_name.keys() & self._models.ids.keys():
             model = self._models.ids[name]
-            predicted[model] = by_name[name]
+            predicted[model] = exports.apply_local_settings(by_name[name])
             self._send(name, find_unsupported_model(name, get_dbt_subject_column(manifest, model), way))
         self._models.plan = replace(self._models.plan, predicted=predicted)
 
@@ -311,7 +311,7 @@ class RefusalPredictor:
                 require_constraints_met(model, sorted(withholding.query_columns), withholding.columns, ())
             if permitted.export is not None and model.is_local:
                 rows = EngineRows(model.engine, model.stored_rows, "restricted")
-                require_no_keys_or_ssns(rows.scan_for_pii(permitted), permitted)
+                require_no_pii(rows.scan_for_pii(permitted), permitted)
             self._untraced.require_no_copies(model, permitted, model.stored_rows)
             if model.has_reused_table:
                 require_no_withheld_values(model, permitted)

@@ -166,7 +166,7 @@ class GovernedRun:
             )
             check_model_writes(self._task, step, self._models)
             reporter = RefusalReporter(step.client, step.request, self._models)
-            reporter.add_permits_to_plan(self._task.project.manifest)
+            reporter.add_permits_to_plan(self._task.project.manifest, step.exports)
             if not preview:
                 reporter.report_hook_targets(self._task.project.manifest)
             install_build_observer(ModelTracer(self._models.plan, self._task.manifest).trace_in_audit_mode)

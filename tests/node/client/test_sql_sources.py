@@ -302,3 +302,31 @@ def test_unparsable_sql_is_assumed_to_read_all_columns(sql: str) -> None:
 def test_traces_sources_in_spark_and_snowflake_dialects(dialect: str, column: str, sources: str) -> None:
     sql = f"select * from (select {column} as x from s.patients) p"
     assert trace_column_sources(sql, dialect, lambda *_: ["ID", "EMAIL"], ["X"]).columns == [("X", {sources})]
+
+
+@pytest.mark.parametrize(
+    ("dialect", "table"),
+    [
+        ("duckdb", "'data/people.csv'"),
+        ("duckdb", "read_csv('people.csv', header = true)"),
+        ("duckdb", 'read_csv("people.csv", types = [varchar, varchar])'),
+        ("duckdb", "range(1) join read_parquet(['a', 'b'], union_by_name = true) on true"),
+        ("duckdb", "range(1), load_people(since = 2020)"),
+        ("duckdb", "load_people(customers)"),
+        ("postgres", "generate_series(1, 2), lateral load_people(1)"),
+        ("snowflake", "table(load_people(1))"),
+        ("snowflake", "table('raw.people')"),
+        ("clickhouse", "s3('people.csv', CSV)"),
+    ],
+)
+@pytest.mark.parametrize("has_schema", [True, False])
+def test_traces_the_columns_of_files_and_table_functions(
+    dialect: str, table: str, *, has_schema: bool
+) -> None:
+    sql = f"with people as (select * from {table}) select email as label, upper(city) as city from people"
+    known = (lambda *_: ["email", "city"], ["label", "city"]) if has_schema else ()
+
+    traced = trace_column_sources(sql, dialect, *known)
+
+    assert traced.complete
+    assert traced.columns == [("label", {"email"}), ("city", {"city"})]

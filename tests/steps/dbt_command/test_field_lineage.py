@@ -45,3 +45,19 @@ def test_flattened_key_gets_its_class(shop, parent, key):
     shop.dbt("build", "-s", "+flat").expect(0)
     classes = shop.node.bridge.find_column_classes(ColumnClassesRequest("flat", ["who", "tier"])).classes
     assert [name for name in ("who", "tier") if "personal" in classes.get(name, ())] == ["who"]
+
+
+def test_columns_of_a_file_keep_their_own_classes(shop):
+    keep = 'outgoing\nkeep = ["id", "label"]'
+    entries = {"*/regions": keep, "*/logins": keep, "*/**": "internal"}
+    shop.start(policy=build_policy_toml(entries, more='[column_classes]\npersonal = ["email"]\n'))
+    (shop.folder / "people.csv").write_text("id,email,region\n1,ada@mail.example,north\n")
+    shop.write(
+        regions="select id, upper(region) as label, email from 'people.csv'",
+        logins="select id, left(email, 3) as label from read_csv('people.csv', header = true)",
+    )
+
+    report = shop.dbt("--json", "run", "--select", "regions", "logins").expect(1, regions="success").report
+
+    assert "personal_kept" in report["models"]["logins"]["causes"]
+    assert shop.query("from regions") == [(1, "NORTH")]

@@ -24,6 +24,7 @@ POLICY = 'closed = ["outgoing"]\n' + build_policy_toml(
         "*/unlisted": "outgoing",
         "*/personal": 'outgoing\nkeep = ["id", "email"]',
         "*/renamed": 'outgoing\nkeep = ["id", "handle"]',
+        "*/scanned": KEEP,
         "*/**": "internal",
     },
     more='[column_classes]\npersonal = ["email"]\n',
@@ -45,6 +46,7 @@ REFUSALS = {
     "unlisted": "export_unlisted",
     "personal": "personal_kept",
     "renamed": "personal_kept",
+    "scanned": "personal_kept",
 }
 
 
@@ -92,6 +94,7 @@ def test_audit_mode_predicts_the_refusals_of_an_enforced_build(shop, runner, mon
         personal=select("customers"),
         relay=f"select id, email as handle {customers}",
         renamed=select("relay"),
+        scanned="select 1 as id, 'ada@mail.example' as region",
         people=select("customers", meta={"comity": {"subject": "id"}}),
     )
     (shop.folder / "models/contract.yml").write_text(CONTRACT)
