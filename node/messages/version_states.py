@@ -17,7 +17,7 @@ DELETION_LIMITS_MESSAGE: Final = (
     "Comity cannot delete data from other stores, backups, or copies saved by readers, so the data may still"
     " exist there."
 )
-ADOPTION_MESSAGE: Final = "Comity recorded existing data and did not observe the write."
+ADOPTION_MESSAGE: Final = "Comity registered the asset without observing a write."
 GENERATION_JUMP_MESSAGE: Final = (
     "After a node is restored or copied, its generations (version numbers) continue from the Unix time, so that it"
     " never reuses the number of a version whose record was lost."

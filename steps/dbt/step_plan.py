@@ -27,6 +27,7 @@ from comity.node.client import (
 )
 from comity.node.client.model_lineage import ModelLineage, ModelLineageClient
 from comity.node.client.permit_values import PermitValues
+from comity.node.client.problems import format_truncated_list
 from comity.node.client.relation_schemas import InputRelation, RelationsRequest, RelationsResponse
 from comity.node.client.stored_data_client import fetch_relations
 from comity.node.client.stored_data_schemas import PartitionName
@@ -273,7 +274,8 @@ class StepPlan:
                 step.cite_input_versions({(each.asset, ""): each.generation for each in current})
         except StepError as error:
             # The step has given up its earlier permit, so no model may use it.
-            text = f"A view that this run reads has new rows, so the run needed a new decision. {error} Run it again."
+            names = format_truncated_list(sorted(measured))
+            text = f"This run needed a new decision, because a view that it reads has new rows ({names}). {error}"
             cause = CodedReason(next(iter(error.codes), "content_changed"), message=text)
             stopped = dict.fromkeys(self.plan.models, cause)
             self.plan = replace(self.plan, stopped=stopped | self.plan.stopped)

@@ -99,8 +99,8 @@ def _require_classes(
         )
     if copies:
         messages.append(
-            f"The table has rows without a record, in which {format_copies(copies)}. Each such column needs the"
-            " class personal."
+            f"The table has rows without a record, in which {format_copies(copies)}. Each such column is"
+            " personal, and stays so in later versions, even after --full-refresh."
         )
     classes = {note.name: set(note.classes) for note in missing}
     for name in copies:

@@ -11,7 +11,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
-from comity.libraries.sql_tracing.dbt_manifest import find_dbt_ancestors
+from comity.libraries.sql_tracing.columns import ALL_COLUMNS, split_source
+from comity.libraries.sql_tracing.dbt_manifest import find_dbt_ancestors, read_dbt_columns
 from comity.node.client import PermittedOutput
 from comity.protocol.decision_inputs.column_classes import filter_listed_columns
 from comity.steps.dbt.column_copies import (
@@ -23,7 +24,9 @@ from comity.steps.dbt.column_copies import (
     list_unclassified_columns,
     open_column,
 )
+from comity.steps.dbt.hook_sql import list_words
 from comity.steps.dbt.model import DbtModel
+from comity.steps.dbt.stored_views import trace_stored_query
 
 if TYPE_CHECKING:
     from comity.steps.enforcement.copy_matching import InputColumn
@@ -40,6 +43,7 @@ class UnrecordedValues:
         self._lock = threading.Lock()
         self._tables: dict[str, tuple[str, list[str]]] = {}
         """The SQL name and the columns of each upstream node's table."""
+        self._lineages: dict[str, dict[str, list[str]]] = {}
         self._upstream: dict[tuple[str, str], InputColumn] = {}
         self._originals: dict[str, list[InputColumn]] = {}
         """The personal columns of each source and seed that wasn't upstream of the model that first needed it."""
@@ -69,7 +73,35 @@ class UnrecordedValues:
                 names = [
                     name for name in permitted.filter_allowed_columns(unclassified) if name not in exempt
                 ]
-                return find_copies(model.engine, model.stored_rows, names, inputs)
+                copies = _find_stored_sources(model, list(columns), personal_keys)
+                for name in names:
+                    # The old rows could match any column by chance, so only a current source explains a match.
+                    sources = self._list_source_names({model.id, *upstream}, name)
+                    relevant = [each for each in inputs if each.is_classified or each.name.lower() in sources]
+                    copies |= find_copies(model.engine, model.stored_rows, [name], relevant)
+                return {name: copies[name] for name in names if name in copies}
+
+    def _list_source_names(self, nodes: set[str], column: str) -> set[str]:
+        """Return the lowercase names that a column's values may have had in the given nodes' current SQL."""
+        lineages = list(map(self._read_lineage, nodes))
+        names = {column.lower()}.union(*(lineage.get(ALL_COLUMNS, ()) for lineage in lineages))
+        pending = list(names)
+        while pending:
+            name = pending.pop()
+            more = set[str]().union(*(lineage.get(name, ()) for lineage in lineages)) - names
+            names |= more
+            pending += more
+        return names
+
+    def _read_lineage(self, key: str) -> dict[str, list[str]]:
+        """Return the sources of a node's columns. Untraced code lists each of its words under `ALL_COLUMNS`."""
+        if key not in self._lineages:
+            columns = read_dbt_columns(self._manifest.flat_graph, key)
+            lineage = {name.lower(): sources for name, sources in columns.sources.items()}
+            if not columns.is_traced or any(ALL_COLUMNS in sources for sources in lineage.values()):
+                lineage[ALL_COLUMNS] = list_words(getattr(self._manifest.nodes.get(key), "raw_code", ""))
+            self._lineages[key] = lineage
+        return self._lineages[key]
 
     def _iter_upstream_columns(
         self, model: DbtModel, key: str, personal_keys: set[str]
@@ -103,6 +135,18 @@ class UnrecordedValues:
                 keys = personal_keys | list_declared_keys(self._manifest, key)
                 self._originals[key] = _fetch_readable_columns(model, node, keys)
             yield from self._originals[key]
+
+
+def _find_stored_sources(model: DbtModel, columns: list[str], personal_keys: set[str]) -> dict[str, str]:
+    """Describe the columns that a view derives from personal ones, because its later rows won't be searched."""
+    is_view = getattr(model.get_relation(), "type", "") == "view"
+    traced = trace_stored_query(model, columns) if is_view else None
+    reasons: dict[str, str] = {}
+    for name, sources in traced.columns if traced else ():
+        for _, source in sorted(map(split_source, sources)):
+            if has_key(source, personal_keys):
+                reasons[name] = f"is derived from `{source}` in the view's stored query"
+    return reasons
 
 
 def _fetch_column(model: DbtModel, table: str, name: str, asset: str) -> InputColumn:

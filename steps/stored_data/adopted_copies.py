@@ -11,6 +11,7 @@ from comity.node.client import PermittedOutput
 from comity.node.client.relation_schemas import RelationsRequest
 from comity.node.client.stored_data_client import fetch_relations
 from comity.protocol.decision_inputs.column_classes import WILDCARD, compute_policy_column_key
+from comity.steps.dbt.live_tables import ModelAsset
 from comity.steps.dbt.untraced_values import format_copies
 from comity.steps.engines.engine_base import EngineFailedError
 from comity.steps.engines.lost_classes import compute_column_key_hex, split_column_keys
@@ -41,7 +42,7 @@ class AdoptedCopies:
         # A developer may have no access to production's personal columns.
         if model is None or self._project.options.is_deferred:
             return False
-        return not model.id.startswith("seed.") and model.name not in self._reasons
+        return model.name not in self._reasons
 
     def compare(self, selected: SelectedPartition, permitted: PermittedOutput) -> None:
         """Search a partition's table, and remember the result for `explain`."""
@@ -51,9 +52,7 @@ class AdoptedCopies:
         self._reasons[selected.asset.name] = self._search_table(selected, permitted, sorted(keys))
 
     def _search_table(self, selected: SelectedPartition, permitted: PermittedOutput, keys: list[str]) -> str:
-        rebuild = "Materialize the asset again"
-        if selected.asset.is_incremental:
-            rebuild += ", with --full-refresh unless it is a snapshot"
+        rebuild = _describe_rebuild(self._project.dbt.assets[selected.asset.name])
         uncompared = "Its rows can't be compared with the personal columns upstream."
         if not isinstance(selected.stored, DbtPartition):
             return f"{uncompared} {as_sentence(selected.stored.unreadable_reason)} {rebuild}." if keys else ""
@@ -67,10 +66,10 @@ class AdoptedCopies:
         copies = {name: reason for name, reason in found.items() if name not in personal}
         if not copies:
             return ""
-        return (
-            f"Its column {format_copies(copies)}, which the model's SQL doesn't explain. {rebuild}. To keep the"
-            " values, declare `meta: {comity: {data_class: personal}}` for the column instead."
-        )
+        reason = f"Its column {format_copies(copies)}, which its current code doesn't explain. {rebuild}."
+        if permitted.export is not None:
+            return reason
+        return f"{reason} To keep the values, declare `meta: {{comity: {{data_class: personal}}}}` for the column."
 
     def explain(self, selected: SelectedPartition) -> str:
         """Return why a partition can't be adopted, or an empty string. A reader may have transformed a copy."""
@@ -87,6 +86,15 @@ class AdoptedCopies:
 
     def _list_ancestors(self, name: str) -> list[str]:
         return list_with_ancestors(self._project, self._project.parents.get(name, ()))
+
+
+def _describe_rebuild(model: ModelAsset) -> str:
+    config = model.node.get("config", {})
+    if config.get("materialized") == "snapshot" or config.get("full_refresh") is False:
+        return "Correct its rows, or drop its table and materialize the asset again"
+    if config.get("materialized") == "incremental":
+        return "Materialize the asset again with --full-refresh"
+    return "Materialize the asset again"
 
 
 def _compute_key(name: str) -> str:

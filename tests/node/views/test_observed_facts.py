@@ -68,7 +68,7 @@ async def test_adoption_is_not_described_as_a_write(node, tmp_path):
     permit = await submit_request(node, "a", outputs=outputs, **ADOPTION)
     await materialize_output(node, replace(permit, outputs=permit.outputs[:1]), b"a")
     for name, expected in {
-        "a": "a was adopted. Comity recorded existing data and did not observe the write.",
+        "a": "a was adopted. Comity registered the asset without observing a write.",
         "a.ward": "The column ward was present when a was adopted.",
         "a.other": "The column other was absent when a was adopted.",
         "masked": "masked has not been adopted. If `comity adopt` has finished, its output explains why. The permit",

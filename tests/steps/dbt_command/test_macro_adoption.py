@@ -37,10 +37,12 @@ def adopt(shop):
 
 
 def test_model_with_unseen_macros_is_not_adopted_upstream_of_an_export(project):
+    project.write("macros", places="{% macro places() %} id, region as area {% endmacro %}")
+    project.write(harmless="select {{ places() }} from {{ ref('customers') }}")
     run_dbt([DBT, "build"], project.folder).check_returncode()
     adopted = adopt(project)
-    assert {"customers", "unexported"} <= adopted
-    assert adopted.isdisjoint({"staged", "joined", "feed"})
+    assert {"customers", "harmless"} <= adopted
+    assert adopted.isdisjoint({"staged", "joined", "feed", "unexported"})
 
 
 def test_adoption_uses_the_lineage_from_audit_mode(project):

@@ -537,3 +537,26 @@ def test_rows_of_a_build_that_a_restore_lost_are_not_adopted(gym):
 
     assert report["not_adoptable"] == ["history"]
     gym.dbt("build").expect(1, history="error")
+
+
+@pytest.mark.parametrize(("area", "status"), [("region", 1), ("login", 0)])
+def test_only_a_current_source_explains_the_personal_values_in_old_rows(gym, area, status):
+    gym.query("create or replace table raw.members as select *, email as login from raw.members")
+    write_visits(gym, "email")
+    build_without_comity(gym)
+    write_visits(gym, area)
+
+    gym.node.comity("adopt", "history", "--dbt", gym.folder, status=status)
+
+
+def test_empty_view_and_seed_with_outdated_contents_are_not_adopted(gym):
+    query = "{{ config(materialized='view') }} select id, %s as area from {{ source('raw', 'members') }} where id < 0"
+    gym.write(history=query % "email")
+    (gym.folder / "seeds/tiers.csv").write_text("label\ngold\n")
+    build_without_comity(gym)
+    gym.write(history=query % "'north'")
+    gym.query("insert into tiers select email from raw.members")
+
+    report = gym.node.comity("adopt", "history,tiers", "--dbt", gym.folder, status=1)
+
+    assert report["not_adoptable"] == ["history", "tiers"]
