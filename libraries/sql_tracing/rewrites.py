@@ -29,6 +29,8 @@ FIELD_TABLE: Final = f"{PLACEHOLDER_PREFIX}extracted"
 """The placeholder table for a field or key that is extracted from a nested value. Its name counts as a source."""
 WHOLE_ROW: Final = f"{PLACEHOLDER_PREFIX}row"
 """The name of the unknown column that marks a value that contains a whole row, as `to_json(p)` does."""
+_EPHEMERAL_MARKER: Final = "dbt__cte__"
+"""The part of a CTE's name that shows that dbt has inlined an ephemeral model."""
 _FIELD_EXTRACTIONS: Final = (
     exp.Anonymous,
     exp.Bracket,
@@ -334,6 +336,8 @@ def rewrite_after_qualifying(tree: Any, dialect: str, unique_aliases: Container[
     for part in reversed(list_nodes(tree, *_FIELD_EXTRACTIONS)):
         if fields := [exp.column(name, FIELD_TABLE, quoted=True) for name in _list_extracted_fields(part)]:
             part.replace(exp.Tuple(expressions=[part.copy(), *fields]))
+    for model in (cte for cte in list_nodes(tree, exp.CTE) if _EPHEMERAL_MARKER in cte.alias):
+        _add_own_names(model)
     for union in reversed(list_nodes(tree, exp.SetOperation)):
         _align_union_columns(union)
     for cte in reversed(list_nodes(tree, exp.CTE)):
@@ -341,6 +345,19 @@ def rewrite_after_qualifying(tree: Any, dialect: str, unique_aliases: Container[
             find_referenced_cte(table) is cte for table in list_nodes(cte, exp.Table)
         ):
             _merge_recursive_columns(cte)
+
+
+def _add_own_names(model: Any) -> None:
+    """Make the name of each column that an ephemeral model introduces a source, because it may have a class."""
+    introduced = set[str]()
+    for alias in list_nodes(model, exp.Alias):
+        if not (isinstance(alias.this, exp.Column) and alias.this.name == alias.alias):
+            introduced.add(alias.alias)
+    for alias in list_nodes(model, exp.TableAlias):
+        introduced.update(column.name for column in alias.columns)
+    for item in list_union_branches(model.this)[0].selects:
+        if item.alias in introduced and not item.alias.startswith(PLACEHOLDER_PREFIX):
+            _add_sources(item, [exp.column(item.alias, FIELD_TABLE, quoted=True)])
 
 
 def _list_extracted_fields(extraction: Any) -> list[str]:

@@ -5,11 +5,12 @@
 
 from __future__ import annotations
 
+import json
 import re
-from collections.abc import Iterable
-from contextlib import AbstractContextManager
+from collections.abc import Iterable, Iterator
+from contextlib import AbstractContextManager, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from comity.libraries.sql_tracing.dbt_manifest import read_dbt_columns
 from comity.node.client import PermittedOutput
@@ -117,6 +118,48 @@ def open_column(engine: Engine, table: str, name: str, asset: str, personal_labe
     fetch = partial(_fetch_values, engine, table, name, with_words=not personal_label)
     column.unhashed.append(LazyColumn(name, 1, fetch))
     return column
+
+
+def fetch_personal_fields(
+    model: DbtModel, table: str, name: str, asset: str, keys: set[str]
+) -> InputColumn | None:
+    """Return the values of the personal fields in the first rows of a struct or JSON column, if it has any."""
+    from comity.steps.enforcement.copy_matching import InputColumn
+    from comity.steps.tables.arrow import pa
+    from comity.steps.tables.column_values import LazyColumn
+
+    # Finding such columns takes a query for each, which other warehouses may bill.
+    engine = model.engine
+    family = engine.get_type_family(engine.get_column_types(table)[name])
+    if not model.is_local or family not in ("text", "nested"):
+        return None
+    column = engine.quote_identifier(name)
+    text = engine.cast(f"to_json({column})" if family == "nested" else column, "text")
+    query = f"select {text} from {table} comity_rows where {column} is not null"
+    if not any(
+        first.lstrip().startswith(("{", "[")) for first in engine.fetch_first_column(f"{query} limit 10")
+    ):
+        return None
+    values: list[str] = []
+    for document in engine.fetch_first_column(f"{query} limit {ORDERED_ROWS_MAX}"):
+        with suppress(ValueError, RecursionError):
+            values += _iter_personal_values(json.loads(document), keys, is_personal=False)
+    if not values:
+        return None
+    fields = InputColumn(asset, name, is_classified=True)
+    fields.unhashed.append(LazyColumn(name, 1, lambda: pa.chunked_array([values], pa.large_string())))
+    return fields
+
+
+def _iter_personal_values(value: Any, keys: set[str], *, is_personal: bool) -> Iterator[str]:
+    if isinstance(value, dict):
+        for key, item in cast("dict[str, Any]", value).items():
+            yield from _iter_personal_values(item, keys, is_personal=is_personal or has_key(key, keys))
+    elif isinstance(value, list):
+        for item in cast("list[object]", value):
+            yield from _iter_personal_values(item, keys, is_personal=is_personal)
+    elif is_personal and value is not None:
+        yield str(value)
 
 
 def _match_values(

@@ -16,6 +16,7 @@ from comity.libraries.sql_tracing.dbt_manifest import find_dbt_ancestors, read_d
 from comity.node.client import PermittedOutput
 from comity.protocol.decision_inputs.column_classes import filter_listed_columns
 from comity.steps.dbt.column_copies import (
+    fetch_personal_fields,
     find_copies,
     find_node_table,
     has_key,
@@ -45,6 +46,8 @@ class UnrecordedValues:
         """The SQL name and the columns of each upstream node's table."""
         self._lineages: dict[str, dict[str, list[str]]] = {}
         self._upstream: dict[tuple[str, str], InputColumn] = {}
+        self._fields: dict[tuple[str, str], InputColumn | None] = {}
+        """The personal values inside each other column of the sources and seeds upstream."""
         self._originals: dict[str, list[InputColumn]] = {}
         """The personal columns of each source and seed that wasn't upstream of the model that first needed it."""
 
@@ -61,9 +64,10 @@ class UnrecordedValues:
             if sum(column.row_count for column in self._upstream.values()) > CACHED_ROWS_MAX:
                 self._upstream.clear()
             inputs = list(self._iter_other_originals(model, upstream, personal_keys))
+            renamed = self._list_renamed_sources(upstream, personal_keys)
             with hide_values(model.engine), model.read_committed_state():
                 for key in sorted(upstream):
-                    inputs += self._iter_upstream_columns(model, key, personal_keys)
+                    inputs += self._iter_upstream_columns(model, key, personal_keys, renamed)
                 if not any(column.is_classified for column in inputs):
                     return {}
                 # Unlike the lookup that follows, this raises an error if the table can't be read.
@@ -75,11 +79,20 @@ class UnrecordedValues:
                 ]
                 copies = _find_stored_sources(model, list(columns), personal_keys)
                 for name in names:
-                    # The old rows could match any column by chance, so only a current source explains a match.
                     sources = self._list_source_names({model.id, *upstream}, name)
-                    relevant = [each for each in inputs if each.is_classified or each.name.lower() in sources]
+                    relevant = [each for each in inputs if _is_relevant(each, sources, renamed)]
                     copies |= find_copies(model.engine, model.stored_rows, [name], relevant)
                 return {name: copies[name] for name in names if name in copies}
+
+    def _list_renamed_sources(self, upstream: set[str], personal_keys: set[str]) -> set[str]:
+        """Return the names behind the personal columns of ephemeral models, which have no table to compare with."""
+        names = set[str]()
+        for key in upstream:
+            if getattr(self._manifest.nodes.get(key), "is_ephemeral_model", False):
+                keys = personal_keys | list_declared_keys(self._manifest, key)
+                for column, sources in self._read_lineage(key).items():
+                    names.update(sources if column != ALL_COLUMNS and has_key(column, keys) else ())
+        return {name for name in names if not has_key(name, personal_keys)}
 
     def _list_source_names(self, nodes: set[str], column: str) -> set[str]:
         """Return the lowercase names that a column's values may have had in the given nodes' current SQL."""
@@ -104,7 +117,7 @@ class UnrecordedValues:
         return self._lineages[key]
 
     def _iter_upstream_columns(
-        self, model: DbtModel, key: str, personal_keys: set[str]
+        self, model: DbtModel, key: str, personal_keys: set[str], renamed: set[str]
     ) -> Iterator[InputColumn]:
         """Yield a table's personal columns and, for a source or seed, the others, which can explain a match."""
         node = self._manifest.nodes.get(key) or self._manifest.sources.get(key)
@@ -116,12 +129,14 @@ class UnrecordedValues:
         table, names = self._tables[key]
         keys = personal_keys | list_declared_keys(self._manifest, key)
         for name in names:
-            if has_key(name, keys):
+            if has_key(name, keys) or name.lower() in renamed:
                 if (key, name) not in self._upstream:
                     self._upstream[key, name] = _fetch_column(model, table, name, node.name)
                 yield self._upstream[key, name]
             elif node.resource_type in ("source", "seed"):
-                yield open_column(model.engine, table, name, node.name, "")
+                if (key, name) not in self._fields:
+                    self._fields[key, name] = fetch_personal_fields(model, table, name, node.name, keys)
+                yield self._fields[key, name] or open_column(model.engine, table, name, node.name, "")
 
     def _iter_other_originals(
         self, model: DbtModel, upstream: set[str], personal_keys: set[str]
@@ -135,6 +150,16 @@ class UnrecordedValues:
                 keys = personal_keys | list_declared_keys(self._manifest, key)
                 self._originals[key] = _fetch_readable_columns(model, node, keys)
             yield from self._originals[key]
+
+
+def _is_relevant(column: InputColumn, sources: set[str], renamed: set[str]) -> bool:
+    """Check whether to compare a column with another one, given the names from which its current SQL derives it."""
+    name = column.name.lower()
+    # A personal column can have harmless sources too, which the model may select directly.
+    if name in renamed:
+        return name not in sources
+    # Old rows could match any column by chance, so only a current source explains a match.
+    return column.is_classified or name in sources
 
 
 def _find_stored_sources(model: DbtModel, columns: list[str], personal_keys: set[str]) -> dict[str, str]:
@@ -166,7 +191,9 @@ def _fetch_readable_columns(model: DbtModel, node: Any, keys: set[str]) -> list[
         names = list(model.engine.get_column_types(table)) if table else []
     columns: list[InputColumn] = []
     for name in names:
-        if has_key(name, keys):
-            with suppress(Exception), model.read_committed_state():
+        with suppress(Exception), model.read_committed_state():
+            if has_key(name, keys):
                 columns.append(_fetch_column(model, table, name, node.name))
+            elif fields := fetch_personal_fields(model, table, name, node.name, keys):
+                columns.append(fields)
     return columns

@@ -91,7 +91,7 @@ class AdoptedCopies:
 def _describe_rebuild(model: ModelAsset) -> str:
     config = model.node.get("config", {})
     if config.get("materialized") == "snapshot" or config.get("full_refresh") is False:
-        return "Correct its rows, or drop its table and materialize the asset again"
+        return "Correct its rows or drop its table before you materialize the asset again"
     if config.get("materialized") == "incremental":
         return "Materialize the asset again with --full-refresh"
     return "Materialize the asset again"

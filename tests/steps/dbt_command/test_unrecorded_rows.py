@@ -489,8 +489,8 @@ def test_hook_targets_are_remembered_although_the_job_in_audit_mode_is_killed(pr
 @pytest.fixture
 def gym(shop):
     """A project whose sources aren't governed, as with the policy that `comity init` proposes."""
-    entries = {"*/feed": ENTRIES["*/feed"], "*/*": ENTRIES["*/customers"]}
-    shop.start(policy=build_policy_toml(entries))
+    entries = {"*/feed": ENTRIES["*/feed"], "*/*": "internal"}
+    shop.start(policy=build_policy_toml(entries, more='[column_classes]\npersonal = ["email"]\n'))
     (shop.folder / "models/repeat_buyers.sql").unlink()
     (shop.folder / "models/schema.yml").write_text(
         "sources: [{name: raw, tables: [{name: members}, {name: visits}, {name: missing}]}]"
@@ -560,3 +560,49 @@ def test_empty_view_and_seed_with_outdated_contents_are_not_adopted(gym):
     report = gym.node.comity("adopt", "history,tiers", "--dbt", gym.folder, status=1)
 
     assert report["not_adoptable"] == ["history", "tiers"]
+
+
+@pytest.mark.parametrize(
+    ("stored", "selected"),
+    [
+        ("email", "extra"),
+        ("{'email': email, 'plan': 'gold'}", "extra.email"),
+        ("json_object('email', email, 'plan', 'gold')::text", "extra ->> 'email'"),
+    ],
+)
+def test_old_rows_are_compared_with_fields_and_with_columns_of_ephemeral_models(gym, stored, selected):
+    gym.query(f"create or replace table raw.members as select id, {stored} as extra from raw.members")
+    members = f"select id, {selected} as email from {{{{ source('raw', 'members') }}}}"
+    is_nested = selected != "extra"
+    gym.write(staged="{{ config(materialized='ephemeral') }} " + members)
+    query = "{{ config(materialized='incremental') }} select id, %s as area from %s"
+    parent = "{{ source('raw', 'members') }}" if is_nested else "{{ ref('staged') }}"
+    gym.write(history=query % (selected if is_nested else "email", parent))
+    build_without_comity(gym)
+    gym.write(history=query % (selected.replace("email", "plan") if is_nested else "'north'", parent))
+
+    gym.dbt("build").expect(1, history="success", feed="error")
+
+    assert is_area_personal(gym)
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        "select id, extra as email from %s",
+        "with named as (select id, extra as email from %s) select * from named",
+    ],
+)
+def test_name_that_an_ephemeral_model_gives_a_column_keeps_its_class_after_audit_mode(gym, query):
+    gym.query("alter table raw.members rename email to extra")
+    gym.write(
+        staged="{{ config(materialized='ephemeral') }} " + query % "{{ source('raw', 'members') }}",
+        feed="{{ config(materialized='table') }} select id, email as area from {{ ref('staged') }}",
+    )
+    gym.node.comity("audit-mode", "start", "*/**")
+    gym.dbt("build").expect(0)
+    gym.node.comity("audit-mode", "end", "*/**")
+
+    report = gym.dbt("--json", "build").expect(1).report
+
+    assert "personal_kept" in report["models"]["feed"]["causes"]
