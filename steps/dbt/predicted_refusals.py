@@ -60,7 +60,7 @@ from comity.steps.dbt.undeclared_exports import UndeclaredExports
 from comity.steps.dbt.untraced_models import UntracedModels
 from comity.steps.dbt.untraced_values import UntracedValues, annotate_copies
 from comity.steps.enforcement.column_names import find_allowed_columns
-from comity.steps.enforcement.export_checks import require_allowlist, require_no_pii
+from comity.steps.enforcement.export_checks import require_allowlist, require_no_keys_or_ssns, require_no_pii
 from comity.steps.enforcement.obligations import NOT_ENFORCEABLE
 from comity.steps.engines.contents import EngineRows
 from comity.steps.lifecycle.exports import StepExports, send_audit_column_report
@@ -311,7 +311,9 @@ class RefusalPredictor:
                 require_constraints_met(model, sorted(withholding.query_columns), withholding.columns, ())
             if permitted.export is not None and model.is_local:
                 rows = EngineRows(model.engine, model.stored_rows, "restricted")
-                require_no_pii(rows.scan_for_pii(permitted), permitted)
+                # Without an allowlist, a column may still be withheld once the node has its traced lineage.
+                check = require_no_pii if permitted.has_allowlist else require_no_keys_or_ssns
+                check(rows.scan_for_pii(permitted), permitted)
             self._untraced.require_no_copies(model, permitted, model.stored_rows)
             if model.has_reused_table:
                 require_no_withheld_values(model, permitted)
