@@ -202,6 +202,8 @@ class RelationsResponse:
     """The builds into those relations."""
     personal_keys: str = ""
     """The hex keys of the column names and patterns that the policies make personal in any `defined` asset."""
+    own_personal_keys: dict[str, str] = field(default_factory=dict[str, str])
+    """Those of the `personal_keys` that apply only to some of these assets, by asset name."""
     untraced_keys: dict[str, str] = field(default_factory=dict[str, str])
     """If the request has `defined` assets, the `untraced_keys` of the builds that have any, by dbt's unique ID."""
     hook_targets: dict[str, list[str]] = field(default_factory=dict[str, list[str]])

@@ -46,6 +46,7 @@ def fetch_relations(client: NodeClient, request: RelationsRequest) -> RelationsR
         merged.with_exact_entry.extend(response.with_exact_entry)
         merged.with_record.extend(response.with_record)
         merged.roles.update(response.roles)
+        merged.own_personal_keys.update(response.own_personal_keys)
     return replace(merged, personal_keys="".join(response.personal_keys for response in responses))
 
 

@@ -150,12 +150,17 @@ class RelationIndex:
                 if EXPORT_PROTECTION in build.protections and self.find_role(asset) == "export":
                     response.export_relations.setdefault(build.model, []).append(build.relation)
                     response.export_writes.append(RelationWrite(AssetName.from_id(asset).path, build))
-        keys = set[bytes]()
+        by_name: dict[str, set[bytes]] = {}
         for name, role in response.roles.items():
             asset = resolve_asset_id(self._core, name)
-            keys |= self._find_personal_keys(asset)
+            by_name[name] = self._find_personal_keys(asset)
             if role != "export" and response.export_writes and self._builds.get(asset):
                 response.with_record.append(name)
+        keys = set[bytes]().union(*by_name.values())
+        common = keys.intersection(*by_name.values())
+        for name, own in by_name.items():
+            if own != common:
+                response.own_personal_keys[name] = b"".join(sorted(own - common)).hex()
         return replace(response, personal_keys=b"".join(sorted(keys)).hex())
 
     def _find_personal_keys(self, asset: str) -> set[bytes]:

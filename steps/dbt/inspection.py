@@ -151,7 +151,7 @@ class _TableInspector:
 
     def _read_table(self, model: DbtModel, request: TableRequest) -> TableResponse:
         if request.permitted is not None and request.action == "find_copies":
-            copies = self._values.find_copies(model, request.permitted, set(request.personal_keys))
+            copies = self._values.find_copies(model, request.permitted, request.personal_keys)
             return TableResponse(copies=copies)
         with (
             model.engine.translate_errors(f"Cannot read {model.name}", hide_values=True),

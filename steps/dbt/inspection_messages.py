@@ -8,6 +8,7 @@ from typing import Any, Final, Literal
 from comity.node.client import CodedReason, PermittedOutput
 from comity.node.client.problems import format_truncated_list
 from comity.node.client.stored_data_schemas import Relation
+from comity.steps.dbt.personal_keys import PersonalKeys
 from comity.steps.dbt.plan import ModelResult
 
 INSPECT_COMMAND: Final = "--inspect"
@@ -34,7 +35,7 @@ class TableRequest:
     relation: Relation | None = None
     permitted: PermittedOutput | None = None
     columns: list[str] = field(default_factory=list[str])
-    personal_keys: list[str] = field(default_factory=list[str])
+    personal_keys: PersonalKeys = field(default_factory=PersonalKeys)
 
 
 @dataclass(frozen=True, slots=True)

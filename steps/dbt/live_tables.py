@@ -13,6 +13,7 @@ import msgspec
 from comity.node.client import PermittedOutput
 from comity.node.client.stored_data_schemas import Relation
 from comity.steps.dbt.inspection_messages import TableRequest, TableResponse
+from comity.steps.dbt.personal_keys import PersonalKeys
 from comity.steps.engines.engine_base import EngineFailedError
 from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion
 from comity.steps.tables.formats import UnwritableError
@@ -62,7 +63,7 @@ class LiveTable:
     def list_non_empty_columns(self, names: Sequence[str]) -> list[str]:
         return self._query(replace(self._request, action="find_values", columns=list(names))).columns
 
-    def find_copies(self, permitted: PermittedOutput, personal_keys: list[str]) -> dict[str, str]:
+    def find_copies(self, permitted: PermittedOutput, personal_keys: PersonalKeys) -> dict[str, str]:
         """Return a phrase for each unclassified column that has the values of a personal column upstream."""
         permitted = replace(permitted, partition="", values=None)
         request = replace(

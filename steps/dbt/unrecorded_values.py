@@ -7,8 +7,10 @@ compared with the personal columns of all sources and seeds, in addition to thos
 from __future__ import annotations
 
 import threading
+from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
 from comity.libraries.sql_tracing.columns import ALL_COLUMNS, split_source
@@ -27,6 +29,7 @@ from comity.steps.dbt.column_copies import (
 )
 from comity.steps.dbt.hook_sql import list_words
 from comity.steps.dbt.model import DbtModel
+from comity.steps.dbt.personal_keys import PersonalKeys
 from comity.steps.dbt.stored_views import trace_stored_query
 
 if TYPE_CHECKING:
@@ -52,7 +55,7 @@ class UnrecordedValues:
         """The personal columns of each source and seed that wasn't upstream of the model that first needed it."""
 
     def find_copies(
-        self, model: DbtModel, permitted: PermittedOutput, personal_keys: set[str]
+        self, model: DbtModel, permitted: PermittedOutput, personal_keys: PersonalKeys
     ) -> dict[str, str]:
         """Return a phrase for each allowed column that has a personal column's values but not its class.
 
@@ -77,22 +80,42 @@ class UnrecordedValues:
                 names = [
                     name for name in permitted.filter_allowed_columns(unclassified) if name not in exempt
                 ]
-                copies = _find_stored_sources(model, list(columns), personal_keys)
+                copies = _find_stored_sources(model, list(columns), personal_keys.collect([model.id]))
                 for name in names:
                     sources = self._list_source_names({model.id, *upstream}, name)
                     relevant = [each for each in inputs if _is_relevant(each, sources, renamed)]
                     copies |= find_copies(model.engine, model.stored_rows, [name], relevant)
                 return {name: copies[name] for name in names if name in copies}
 
-    def _list_renamed_sources(self, upstream: set[str], personal_keys: set[str]) -> set[str]:
+    def _list_renamed_sources(self, upstream: set[str], personal_keys: PersonalKeys) -> set[str]:
         """Return the names behind the personal columns of ephemeral models, which have no table to compare with."""
         names = set[str]()
         for key in upstream:
             if getattr(self._manifest.nodes.get(key), "is_ephemeral_model", False):
-                keys = personal_keys | list_declared_keys(self._manifest, key)
+                keys = self._list_table_keys(key, personal_keys)
                 for column, sources in self._read_lineage(key).items():
-                    names.update(sources if column != ALL_COLUMNS and has_key(column, keys) else ())
-        return {name for name in names if not has_key(name, personal_keys)}
+                    if column != ALL_COLUMNS and has_key(column, keys):
+                        names.update(name for name in sources if not has_key(name, keys))
+        return names
+
+    def _list_table_keys(self, key: str, personal_keys: PersonalKeys) -> set[str]:
+        """Return a table's personal keys. A source, seed, or ephemeral model also has those of its readers."""
+        node = self._manifest.nodes.get(key)
+        has_own_classes = node is not None and not (node.is_ephemeral_model or node.resource_type == "seed")
+        nodes = [key] if has_own_classes else [key, *self._readers.get(key, ())]
+        return personal_keys.collect(nodes) | list_declared_keys(self._manifest, key)
+
+    @cached_property
+    def _readers(self) -> dict[str, set[str]]:
+        """The nodes that read each table or ephemeral model, directly or through ephemeral models."""
+        readers = defaultdict[str, set[str]](set)
+        for reader, node in self._manifest.nodes.items():
+            pending: list[str] = list(getattr(node.depends_on, "nodes", ()))
+            for key in pending:
+                readers[key].add(reader)
+                if getattr(parent := self._manifest.nodes.get(key), "is_ephemeral_model", False):
+                    pending += set(parent.depends_on.nodes).difference(pending)
+        return readers
 
     def _list_source_names(self, nodes: set[str], column: str) -> set[str]:
         """Return the lowercase names that a column's values may have had in the given nodes' current SQL."""
@@ -117,7 +140,7 @@ class UnrecordedValues:
         return self._lineages[key]
 
     def _iter_upstream_columns(
-        self, model: DbtModel, key: str, personal_keys: set[str], renamed: set[str]
+        self, model: DbtModel, key: str, personal_keys: PersonalKeys, renamed: set[str]
     ) -> Iterator[InputColumn]:
         """Yield a table's personal columns and, for a source or seed, the others, which can explain a match."""
         node = self._manifest.nodes.get(key) or self._manifest.sources.get(key)
@@ -127,7 +150,7 @@ class UnrecordedValues:
             table = find_node_table(model.adapter, node)
             self._tables[key] = table, list(model.engine.get_column_types(table)) if table else []
         table, names = self._tables[key]
-        keys = personal_keys | list_declared_keys(self._manifest, key)
+        keys = self._list_table_keys(key, personal_keys)
         for name in names:
             if has_key(name, keys) or name.lower() in renamed:
                 if (key, name) not in self._upstream:
@@ -139,7 +162,7 @@ class UnrecordedValues:
                 yield self._fields[key, name] or open_column(model.engine, table, name, node.name, "")
 
     def _iter_other_originals(
-        self, model: DbtModel, upstream: set[str], personal_keys: set[str]
+        self, model: DbtModel, upstream: set[str], personal_keys: PersonalKeys
     ) -> Iterator[InputColumn]:
         seeds = (node for node in self._manifest.nodes.values() if node.resource_type == "seed")
         for node in (*self._manifest.sources.values(), *seeds):
@@ -147,7 +170,7 @@ class UnrecordedValues:
             if key in upstream or key == model.id:
                 continue
             if key not in self._originals:
-                keys = personal_keys | list_declared_keys(self._manifest, key)
+                keys = self._list_table_keys(key, personal_keys)
                 self._originals[key] = _fetch_readable_columns(model, node, keys)
             yield from self._originals[key]
 

@@ -29,6 +29,7 @@ from comity.steps.dbt.column_copies import (
 from comity.steps.dbt.internals import describe_manifest
 from comity.steps.dbt.materializations import has_side_effects_when_read
 from comity.steps.dbt.model import DbtModel
+from comity.steps.dbt.personal_keys import PersonalKeys
 from comity.steps.dbt.plan import DbtPlan, ModelResult
 from comity.steps.dbt.quarantine import quarantine_relation
 from comity.steps.dbt.table_changes import drop_relation
@@ -184,8 +185,10 @@ class UntracedValues:
 
     def find_unrecorded_copies(self, model: DbtModel, permitted: PermittedOutput) -> dict[str, str]:
         """Search a model's existing table before its build. See `UnrecordedValues.find_copies`."""
-        keys = self._collect_personal_keys(self._list_upstream(model.id))
-        keys |= split_column_keys(self._plan.relations.personal_keys)
+        ids = {name: key for key, name in self._plan.names.items()}
+        keys = PersonalKeys.from_policy(self._plan.relations, ids)
+        for key in self._list_upstream(model.id):
+            keys.add(key, self._collect_personal_keys({key}))
         if copies := self._unrecorded.find_copies(model, permitted, keys):
             self._with_copies.add(model.id)
         return copies

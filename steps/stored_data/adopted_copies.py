@@ -12,9 +12,10 @@ from comity.node.client.relation_schemas import RelationsRequest
 from comity.node.client.stored_data_client import fetch_relations
 from comity.protocol.decision_inputs.column_classes import WILDCARD, compute_policy_column_key
 from comity.steps.dbt.live_tables import ModelAsset
+from comity.steps.dbt.personal_keys import PersonalKeys
 from comity.steps.dbt.untraced_values import format_copies
 from comity.steps.engines.engine_base import EngineFailedError
-from comity.steps.engines.lost_classes import compute_column_key_hex, split_column_keys
+from comity.steps.engines.lost_classes import compute_column_key_hex
 from comity.steps.stored_data.dbt_partitions import DbtPartition
 from comity.steps.stored_data.project import SelectedPartition, StoredProject
 from comity.steps.stored_data.upstream_classes import UpstreamClasses, list_with_ancestors
@@ -32,10 +33,15 @@ class AdoptedCopies:
         """Why each compared asset can't be adopted, or an empty string. Its partitions share one table."""
 
     @cached_property
-    def _policy_keys(self) -> set[str]:
-        """The columns that are personal in any model. They count in sources too, which the policy may not cover."""
-        request = RelationsRequest(defined=list(self._project.dbt.assets))
-        return split_column_keys(fetch_relations(self._project.client, request).personal_keys)
+    def _keys(self) -> PersonalKeys:
+        ids = {name: model.id for name, model in self._project.dbt.assets.items()}
+        known = fetch_relations(self._project.client, RelationsRequest(defined=list(ids)))
+        keys = PersonalKeys.from_policy(known, ids)
+        for name, node in ids.items():
+            # A source has no entry of its own, so it is searched with the keys of the models that read it.
+            for each in self.traced.keys() & {name, *(set(self._project.parents[name]) - ids.keys())}:
+                keys.add(node, map(_compute_key, self.traced[each].personal))
+        return keys
 
     def needs_comparison(self, selected: SelectedPartition) -> bool:
         model = self._project.dbt.assets.get(selected.asset.name)
@@ -46,16 +52,19 @@ class AdoptedCopies:
 
     def compare(self, selected: SelectedPartition, permitted: PermittedOutput) -> None:
         """Search a partition's table, and remember the result for `explain`."""
-        keys = set(self._policy_keys)
-        for ancestor in self.traced.keys() & self._list_ancestors(selected.asset.name):
-            keys.update(map(_compute_key, self.traced[ancestor].personal))
-        self._reasons[selected.asset.name] = self._search_table(selected, permitted, sorted(keys))
+        self._reasons[selected.asset.name] = self._search_table(selected, permitted, self._keys)
 
-    def _search_table(self, selected: SelectedPartition, permitted: PermittedOutput, keys: list[str]) -> str:
+    def _search_table(
+        self, selected: SelectedPartition, permitted: PermittedOutput, keys: PersonalKeys
+    ) -> str:
         rebuild = _describe_rebuild(self._project.dbt.assets[selected.asset.name])
         uncompared = "Its rows can't be compared with the personal columns upstream."
         if not isinstance(selected.stored, DbtPartition):
-            return f"{uncompared} {as_sentence(selected.stored.unreadable_reason)} {rebuild}." if keys else ""
+            return (
+                f"{uncompared} {as_sentence(selected.stored.unreadable_reason)} {rebuild}."
+                if keys.common or keys.by_node
+                else ""
+            )
         try:
             found = selected.stored.table.find_copies(permitted, keys)
         except EngineFailedError as exc:

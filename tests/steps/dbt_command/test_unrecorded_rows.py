@@ -606,3 +606,34 @@ def test_name_that_an_ephemeral_model_gives_a_column_keeps_its_class_after_audit
     report = gym.dbt("--json", "build").expect(1).report
 
     assert "personal_kept" in report["models"]["feed"]["causes"]
+
+
+def test_name_that_is_personal_in_one_model_is_harmless_in_another_source(shop):
+    entries = {"*/members": 'internal\ncolumn_classes = { personal = ["name"] }', "*/*": "internal"}
+    shop.start(policy=build_policy_toml(entries))
+    (shop.folder / "models/schema.yml").write_text(
+        "sources: [{name: raw, tables: [{name: people}, {name: clubs}]}]"
+    )
+    shop.query("create schema raw")
+    for table in ("people", "clubs"):
+        shop.query(
+            f"create table raw.{table} as select i as id, '{table}' || md5(i::text) as name from range(60) t(i)"
+        )
+    query = (
+        "{{ config(materialized='incremental') }} select id, club, %s as area"
+        " from {{ ref('members') }} join {{ ref('places') }} using (id)"
+    )
+    shop.write(
+        members="select * from {{ source('raw', 'people') }}",
+        places="select id, name as club from {{ source('raw', 'clubs') }}",
+        history=query % "name",
+    )
+    build_without_comity(shop)
+    shop.write(history=query % "'north'")
+
+    report = shop.node.comity("adopt", "+history", "--dbt", shop.folder, status=1)
+    shop.dbt("build", "--select", "+history").expect(0)
+
+    assert report["not_adoptable"] == ["history"]
+    classes = shop.node.bridge.find_column_classes(ColumnClassesRequest("history", ["area", "club"])).classes
+    assert (classes["area"], classes.get("club", [])) == (["personal"], [])
