@@ -77,6 +77,7 @@ def discover_tables(
         for output, key in assets.keys_by_output_name.items():
             node, path = graph.get(key), "/".join(key.path)
             model = get_dbt_node(node.metadata)
+            identifiers = extract_sql_identifiers(get_dbt_manifest(node.metadata), model)
             manager_key = assets.get_io_manager_key_for_asset_key(key)
             manager = assets.resource_defs.get(manager_key, shared_resources.get(manager_key))
             declared, complete = _get_declared_columns(assets, output, node.metadata)
@@ -88,12 +89,12 @@ def discover_tables(
                 path,
                 node.group_name or "",
                 columns,
-                () if columns else sorted({*declared, *(extract_sql_identifiers(model) or code[1])}),
+                () if columns else sorted({*declared, *(identifiers or code[1])}),
                 is_published(manager, path),
                 bool(getattr(effect := node.metadata.get(EXTERNAL_EFFECT), "value", effect)),
                 describe_io_manager(manager_key, manager),
                 sorted("/".join(parent.path) for parent in node.parent_keys),
-                bool(extract_sql_identifiers(model)) or COLUMN_LINEAGE in node.metadata,
+                bool(identifiers) or COLUMN_LINEAGE in node.metadata,
                 _has_no_traceable_table(assets, output, node.metadata),
                 get_dbt_folder(model),
                 get_dbt_schema(model),

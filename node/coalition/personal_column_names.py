@@ -143,6 +143,8 @@ def detect_personal_columns(table: str, columns: Iterable[str]) -> dict[str, str
         column: _detect_pii_kind(parts, _PATTERNS) or detect_special_category(parts)
         for column, parts in words.items()
     }
+    # Only with a prefix, as in `repo_full_name`, is this often the name of a thing.
+    kinds |= {column: "a person's name" for column, parts in words.items() if parts == ["full", "name"]}
     indicators = [
         " ".join(words[column]) for column, kind in kinds.items() if kind in _PERSON_TABLE_INDICATORS
     ]

@@ -41,9 +41,17 @@ def _read_seed_columns(seed: Mapping[str, Any]) -> list[str]:
     return names if all(name == name.strip().lower() for name in names) else []
 
 
-def extract_sql_identifiers(model: Mapping[str, Any]) -> set[str]:
-    """Return the identifiers in a dbt model's SQL that could be column names."""
-    return set(re.findall(r"[^\W\d]\w*", _NOT_COLUMNS.sub(" ", model.get("raw_code") or "")))
+def extract_sql_identifiers(manifest: Any, model: Mapping[str, Any]) -> set[str]:
+    """Return the identifiers that could be column names, in a dbt model's SQL and in the ephemeral models inside it."""
+    nodes: Mapping[str, Any] = manifest.get("nodes", {}) if manifest else {}
+    queries = [model]
+    for query in queries:
+        for key in query.get("depends_on", {}).get("nodes", ()):
+            parent = nodes.get(key, {})
+            if parent.get("config", {}).get("materialized") == "ephemeral" and parent not in queries:
+                queries.append(parent)
+    code = "\n".join(_NOT_COLUMNS.sub(" ", query.get("raw_code") or "") for query in queries)
+    return set(re.findall(r"[^\W\d]\w*", code))
 
 
 def has_no_query(model: Mapping[str, Any]) -> bool:

@@ -108,7 +108,7 @@ def _iter_assets(project: DbtProject, *, traces: bool) -> Iterator[ProjectAsset]
         node = project.get_node(name)
         documented = list(project.tables[project.ids[name]].columns)
         declared, is_complete = list_declared_columns(node, documented)
-        identifiers = extract_sql_identifiers(node)
+        identifiers = extract_sql_identifiers(project.manifest, node)
         selected = list_selected_columns(project.manifest, node, by_model, documented) if traces else []
         by_model[node["name"]] = declared if is_complete else selected
         yield ProjectAsset(

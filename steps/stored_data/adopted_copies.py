@@ -60,11 +60,8 @@ class AdoptedCopies:
         rebuild = _describe_rebuild(self._project.dbt.assets[selected.asset.name])
         uncompared = "Its rows can't be compared with the personal columns upstream."
         if not isinstance(selected.stored, DbtPartition):
-            return (
-                f"{uncompared} {as_sentence(selected.stored.unreadable_reason)} {rebuild}."
-                if keys.common or keys.by_node
-                else ""
-            )
+            reason = f"{uncompared} {as_sentence(selected.stored.unreadable_reason)} {rebuild}."
+            return reason if keys.common or keys.by_node else ""
         try:
             found = selected.stored.table.find_copies(permitted, keys)
         except EngineFailedError as exc:

@@ -1,5 +1,10 @@
 """Tests that a column inherits the class of the field or key that it extracts from a nested value."""
 
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
 import pytest
 
 from comity.libraries.sql_tracing.sources import trace_column_sources
@@ -61,3 +66,16 @@ def test_columns_of_a_file_keep_their_own_classes(shop):
 
     assert "personal_kept" in report["models"]["logins"]["causes"]
     assert shop.query("from regions") == [(1, "NORTH")]
+
+
+def test_init_classifies_the_names_that_only_an_ephemeral_model_mentions(shop, tmp_path):
+    shop.write(
+        staged="{{ config(materialized='ephemeral') }} select full_name as buyer, geburtsdatum_raw as day from leads",
+        funnel="select * from {{ ref('staged') }}",
+    )
+    command = [Path(sys.executable).with_name("comity"), "init", "shop.example", "--address", "none"]
+
+    subprocess.run([*command, "--home", tmp_path / "node"], cwd=shop.folder, check=True, capture_output=True)
+
+    policy = tomllib.loads((shop.folder / "comity/policy.toml").read_text())
+    assert {"full_name", "geburtsdatum_raw"} <= set(policy["column_classes"]["personal"])
