@@ -118,6 +118,13 @@ def _trace_upstream_classes(
         for name, more in found.classes.items():
             if not known or name in known or not name.startswith(WILDCARD):
                 classes[name].update(more)
+        # A dbt source may have no classes of its own, so the model's policy applies to the names that it reads.
+        if key in project.dbt.assets:
+            own = defaultdict(set, {name: set(more) for name, more in found.classes.items()})
+            derived = [note for note in annotations if note.sources and note.name not in found.plain]
+            inherited = _inherit_classes([own], set(), derived)
+            for note in derived:
+                classes[note.name] |= inherited[note.name]
         cleared = found.plain if is_observed else ()
         passed_on[key] = defaultdict(
             set, {name: labels for name, labels in classes.items() if labels and name not in cleared}

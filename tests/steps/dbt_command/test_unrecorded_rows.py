@@ -637,3 +637,17 @@ def test_name_that_is_personal_in_one_model_is_harmless_in_another_source(shop):
     assert report["not_adoptable"] == ["history"]
     classes = shop.node.bridge.find_column_classes(ColumnClassesRequest("history", ["area", "club"])).classes
     assert (classes["area"], classes.get("club", [])) == (["personal"], [])
+
+
+def test_adopted_model_inherits_the_class_of_a_column_that_staging_renamed(gym):
+    # Without rows, no search of values can reveal the class.
+    gym.query("delete from raw.members")
+    gym.write(
+        staged="select id, email as area from {{ source('raw', 'members') }}",
+        history=select("staged", materialized="table"),
+    )
+    build_without_comity(gym)
+
+    gym.node.comity("adopt", "+history", "--dbt", gym.folder)
+
+    assert is_area_personal(gym)
