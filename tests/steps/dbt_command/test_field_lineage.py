@@ -52,6 +52,7 @@ def test_flattened_key_gets_its_class(shop, parent, key):
     assert [name for name in ("who", "tier") if "personal" in classes.get(name, ())] == ["who"]
 
 
+@pytest.mark.slow
 def test_columns_of_a_file_keep_their_own_classes(shop):
     keep = 'outgoing\nkeep = ["id", "label"]'
     entries = {"*/regions": keep, "*/logins": keep, "*/**": "internal"}
@@ -68,6 +69,7 @@ def test_columns_of_a_file_keep_their_own_classes(shop):
     assert shop.query("from regions") == [(1, "NORTH")]
 
 
+@pytest.mark.slow
 def test_init_classifies_the_names_that_only_an_ephemeral_model_mentions(shop, tmp_path):
     shop.write(
         staged="{{ config(materialized='ephemeral') }} select full_name as buyer, geburtsdatum_raw as day from leads",
