@@ -213,7 +213,8 @@ def measure_decision(study: Study, times: list[float]) -> None:
     client = study.institute.create_client().with_coalition("")
     with record_duration(times):
         response = client.submit_step(request)
-    require(response.votes.get(study.clinics[0].name) == "execute", f"the site votes: {response}")
+    # The study's policy is closed, so it restricts an asset without an allowlist.
+    require(response.votes.get(study.clinics[0].name) == "restrict", f"the site votes: {response}")
 
 
 def measure_large_table(options: argparse.Namespace, taken: Samples) -> list[dict[str, Any]]:

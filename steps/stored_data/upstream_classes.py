@@ -15,7 +15,7 @@ from typing import TypeAlias
 
 from comity.libraries.sql_tracing.columns import ALL_COLUMNS
 from comity.node.client import ColumnAnnotationSpec
-from comity.node.client.column_schemas import ColumnClassesRequest
+from comity.node.client.column_schemas import ColumnClassesRequest, ColumnClassesResponse
 from comity.node.client.step_schemas import replace_column_sources
 from comity.protocol.decision_inputs.column_classes import (
     PERSONAL,
@@ -118,13 +118,8 @@ def _trace_upstream_classes(
         for name, more in found.classes.items():
             if not known or name in known or not name.startswith(WILDCARD):
                 classes[name].update(more)
-        # A dbt source may have no classes of its own, so the model's policy applies to the names that it reads.
         if key in project.dbt.assets:
-            own = defaultdict(set, {name: set(more) for name, more in found.classes.items()})
-            derived = [note for note in annotations if note.sources and note.name not in found.plain]
-            inherited = _inherit_classes([own], set(), derived)
-            for note in derived:
-                classes[note.name] |= inherited[note.name]
+            _add_source_classes(classes, annotations, found)
         cleared = found.plain if is_observed else ()
         passed_on[key] = defaultdict(
             set, {name: labels for name, labels in classes.items() if labels and name not in cleared}
@@ -143,6 +138,17 @@ def _trace_upstream_classes(
             frozenset(name for name, labels in classes.items() if PERSONAL in labels),
         )
     return result
+
+
+def _add_source_classes(
+    classes: _ClassesByColumn, notes: Iterable[ColumnAnnotationSpec], found: ColumnClassesResponse
+) -> None:
+    """Apply a dbt model's policy to the names that it reads, because a source may have no classes of its own."""
+    own = defaultdict(set, {name: set(more) for name, more in found.classes.items()})
+    derived = [note for note in notes if note.sources and note.name not in found.plain]
+    inherited = _inherit_classes([own], set(), derived)
+    for note in derived:
+        classes[note.name] |= inherited[note.name]
 
 
 def list_with_ancestors(project: StoredProject, keys: Iterable[str]) -> list[str]:
