@@ -458,7 +458,10 @@ async def test_sockets_set_nodelay_keepalive_and_user_timeout(noise_harness: Tra
 
 
 async def test_stopping_leaves_no_listener_task_or_descriptor(noise_harness: TransportHarness) -> None:
-    await noise_harness.start_pair(echo_payload, echo_payload)
+    # The first pair opens what libp2p keeps for the whole process. While it runs, a second dial can add a task.
+    for site in await noise_harness.start_pair(echo_payload, echo_payload):
+        await site.stop()
+    await trio.testing.wait_all_tasks_blocked(0.01)
     tasks = trio.lowlevel.current_statistics().tasks_living
     opened = count_descriptors()
     third = await noise_harness.start("east", echo_payload)
