@@ -75,7 +75,9 @@ def find_node_table(adapter: Any, node: Any) -> str:
     return ""
 
 
-def _fetch_values(engine: Engine, rows: str, name: str, *, with_words: bool = False) -> Any:
+def _fetch_values(
+    engine: Engine, rows: str, name: str, *, with_words: bool = False, may_truncate: bool = False
+) -> Any:
     """Fetch a column as an Arrow array of strings. `with_words` appends the words of the values that have several."""
     from comity.steps.tables.arrow import pa
 
@@ -87,7 +89,7 @@ def _fetch_values(engine: Engine, rows: str, name: str, *, with_words: bool = Fa
     if len(values) > ORDERED_ROWS_MAX:
         batches = engine.iter_text_batches(f"select distinct {query} limit {DISTINCT_VALUES_MAX + 1}")
         chunks = [cells.cast(pa.large_string()) for (cells,) in batches]
-        if sum(map(len, chunks)) > DISTINCT_VALUES_MAX:
+        if sum(map(len, chunks)) > DISTINCT_VALUES_MAX and not may_truncate:
             raise EngineFailedError(f"Column {name!r} has more than {DISTINCT_VALUES_MAX:,} distinct values.")
     cells = pa.chunked_array(chunks, pa.large_string())
     return pa.chunked_array([*chunks, _split_words(cells)]) if with_words else cells
@@ -109,13 +111,20 @@ def _split_words(cells: Any) -> Any:
     return pa.array(words, pa.large_string())
 
 
-def open_column(engine: Engine, table: str, name: str, asset: str, personal_label: str) -> InputColumn:
-    """Wrap a table's column, which is fetched only when it is needed."""
+def open_column(
+    engine: Engine, table: str, name: str, asset: str, personal_label: str, *, may_truncate: bool = False
+) -> InputColumn:
+    """Wrap a table's column, which is fetched only when it is needed.
+
+    A column that exceeds `DISTINCT_VALUES_MAX` is an error at that point, unless `may_truncate` is set.
+    """
     from comity.steps.enforcement.copy_matching import InputColumn
     from comity.steps.tables.column_values import LazyColumn
 
     column = InputColumn(asset, personal_label or name, is_classified=bool(personal_label))
-    fetch = partial(_fetch_values, engine, table, name, with_words=not personal_label)
+    fetch = partial(
+        _fetch_values, engine, table, name, with_words=not personal_label, may_truncate=may_truncate
+    )
     column.unhashed.append(LazyColumn(name, 1, fetch))
     return column
 

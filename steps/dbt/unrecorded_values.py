@@ -8,8 +8,7 @@ from __future__ import annotations
 
 import threading
 from collections import defaultdict
-from collections.abc import Iterator
-from contextlib import suppress
+from collections.abc import Collection, Iterator
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
@@ -36,7 +35,9 @@ if TYPE_CHECKING:
     from comity.steps.enforcement.copy_matching import InputColumn
 
 CACHED_ROWS_MAX: Final = 20_000_000
-"""The number of values at which the fetched upstream columns are released. Each takes up to 24 bytes."""
+"""The number of values at which the fetched columns are released. Each takes up to 24 bytes."""
+_MISSING_FILE: Final = "No files found that match the pattern"
+"""How DuckDB reports that a source's file doesn't exist. Its exception is the same as for a failed read."""
 
 
 class UnrecordedValues:
@@ -46,13 +47,12 @@ class UnrecordedValues:
         self._manifest = manifest
         self._lock = threading.Lock()
         self._tables: dict[str, tuple[str, list[str]]] = {}
-        """The SQL name and the columns of each upstream node's table."""
+        """The SQL name and the columns of each node's table."""
         self._lineages: dict[str, dict[str, list[str]]] = {}
-        self._upstream: dict[tuple[str, str], InputColumn] = {}
-        self._fields: dict[tuple[str, str], InputColumn | None] = {}
-        """The personal values inside each other column of the sources and seeds upstream."""
-        self._originals: dict[str, list[InputColumn]] = {}
-        """The personal columns of each source and seed that wasn't upstream of the model that first needed it."""
+        self._columns: dict[tuple[str, str, bool], InputColumn] = {}
+        """The personal columns, by node, name, and whether the column may be truncated."""
+        self._fields: dict[tuple[str, str, frozenset[str]], InputColumn | None] = {}
+        """The personal values inside the other columns of sources and seeds, by node, name, and personal keys."""
 
     def find_copies(
         self, model: DbtModel, permitted: PermittedOutput, personal_keys: PersonalKeys
@@ -60,19 +60,24 @@ class UnrecordedValues:
         """Return a phrase for each allowed column that has a personal column's values but not its class.
 
         Raises:
-            `EngineFailedError` or `UnwritableError`: if the table, or a personal column upstream, can't be fetched.
+            `EngineFailedError` or `UnwritableError`: if the table or a personal column can't be fetched.
         """
         upstream = find_dbt_ancestors(self._manifest.flat_graph, [model.id]) - {model.id}
         with self._lock:
-            if sum(column.row_count for column in self._upstream.values()) > CACHED_ROWS_MAX:
-                self._upstream.clear()
-            inputs = list(self._iter_other_originals(model, upstream, personal_keys))
+            self._enforce_memory_limit()
             renamed = self._list_renamed_sources(upstream, personal_keys)
+            inputs = list(self._iter_other_originals(model, upstream, personal_keys))
             with hide_values(model.engine), model.read_committed_state():
+                # Only an ephemeral model's SQL makes these columns personal.
+                behind_ephemeral: list[InputColumn] = []
                 for key in sorted(upstream):
-                    inputs += self._iter_upstream_columns(model, key, personal_keys, renamed)
-                if not any(column.is_classified for column in inputs):
+                    keys = self._list_table_keys(key, personal_keys)
+                    for column in self._iter_columns(model, key, keys, renamed):
+                        is_renamed = column.name.lower() in renamed and not has_key(column.name, keys)
+                        (behind_ephemeral if is_renamed else inputs).append(column)
+                if not behind_ephemeral and not any(column.is_classified for column in inputs):
                     return {}
+
                 # Unlike the lookup that follows, this raises an error if the table can't be read.
                 columns = model.engine.get_column_types(model.stored_rows)
                 exempt = filter_listed_columns(columns, permitted.exempt)
@@ -82,10 +87,28 @@ class UnrecordedValues:
                 ]
                 copies = _find_stored_sources(model, list(columns), personal_keys.collect([model.id]))
                 for name in names:
-                    sources = self._list_source_names({model.id, *upstream}, name)
-                    relevant = [each for each in inputs if _is_relevant(each, sources, renamed)]
+                    relevant = self._select_relevant({model.id, *upstream}, name, inputs, behind_ephemeral)
                     copies |= find_copies(model.engine, model.stored_rows, [name], relevant)
                 return {name: copies[name] for name in names if name in copies}
+
+    def _enforce_memory_limit(self) -> None:
+        fetched = filter(None, (*self._columns.values(), *self._fields.values()))
+        if sum(column.row_count for column in fetched) > CACHED_ROWS_MAX:
+            self._columns.clear()
+            self._fields.clear()
+
+    def _select_relevant(
+        self, nodes: set[str], name: str, inputs: list[InputColumn], behind_ephemeral: list[InputColumn]
+    ) -> list[InputColumn]:
+        """Choose the columns to compare a column with, according to the current SQL of `nodes`."""
+        lineages = list(map(self._read_lineage, nodes))
+        traced = _follow_sources(lineages, {name.lower()})
+        mentioned = traced.union(*(lineage.get(ALL_COLUMNS, ()) for lineage in lineages))
+        possible = _follow_sources(lineages, mentioned)
+        # Old rows could match any column by chance, so only a current source explains a match.
+        relevant = [each for each in inputs if each.is_classified or each.name.lower() in possible]
+        # A personal column can have harmless sources too, which the model may select directly.
+        return relevant + [each for each in behind_ephemeral if each.name.lower() not in traced]
 
     def _list_renamed_sources(self, upstream: set[str], personal_keys: PersonalKeys) -> set[str]:
         """Return the names behind the personal columns of ephemeral models, which have no table to compare with."""
@@ -117,18 +140,6 @@ class UnrecordedValues:
                     pending += set(parent.depends_on.nodes).difference(pending)
         return readers
 
-    def _list_source_names(self, nodes: set[str], column: str) -> set[str]:
-        """Return the lowercase names that a column's values may have had in the given nodes' current SQL."""
-        lineages = list(map(self._read_lineage, nodes))
-        names = {column.lower()}.union(*(lineage.get(ALL_COLUMNS, ()) for lineage in lineages))
-        pending = list(names)
-        while pending:
-            name = pending.pop()
-            more = set[str]().union(*(lineage.get(name, ()) for lineage in lineages)) - names
-            names |= more
-            pending += more
-        return names
-
     def _read_lineage(self, key: str) -> dict[str, list[str]]:
         """Return the sources of a node's columns. Untraced code lists each of its words under `ALL_COLUMNS`."""
         if key not in self._lineages:
@@ -139,50 +150,75 @@ class UnrecordedValues:
             self._lineages[key] = lineage
         return self._lineages[key]
 
-    def _iter_upstream_columns(
-        self, model: DbtModel, key: str, personal_keys: PersonalKeys, renamed: set[str]
+    def _iter_columns(
+        self,
+        model: DbtModel,
+        key: str,
+        keys: set[str],
+        renamed: Collection[str] = (),
+        *,
+        may_truncate: bool = False,
     ) -> Iterator[InputColumn]:
         """Yield a table's personal columns and, for a source or seed, the others, which can explain a match."""
         node = self._manifest.nodes.get(key) or self._manifest.sources.get(key)
         if node is None:
             return
         if key not in self._tables:
-            table = find_node_table(model.adapter, node)
-            self._tables[key] = table, list(model.engine.get_column_types(table)) if table else []
+            self._tables[key] = _describe_table(model, node)
         table, names = self._tables[key]
-        keys = self._list_table_keys(key, personal_keys)
         for name in names:
             if has_key(name, keys) or name.lower() in renamed:
-                if (key, name) not in self._upstream:
-                    self._upstream[key, name] = _fetch_column(model, table, name, node.name)
-                yield self._upstream[key, name]
+                if (key, name, may_truncate) not in self._columns:
+                    column = open_column(
+                        model.engine, table, name, node.name, name, may_truncate=may_truncate
+                    )
+                    # This fetches it at once, so that a column whose query has failed is never reused.
+                    column.hash_next_partition()
+                    self._columns[key, name, may_truncate] = column
+                yield self._columns[key, name, may_truncate]
             elif node.resource_type in ("source", "seed"):
-                if (key, name) not in self._fields:
-                    self._fields[key, name] = fetch_personal_fields(model, table, name, node.name, keys)
-                yield self._fields[key, name] or open_column(model.engine, table, name, node.name, "")
+                place = key, name, frozenset(keys)
+                if place not in self._fields:
+                    self._fields[place] = fetch_personal_fields(model, table, name, node.name, keys)
+                yield self._fields[place] or open_column(model.engine, table, name, node.name, "")
 
     def _iter_other_originals(
         self, model: DbtModel, upstream: set[str], personal_keys: PersonalKeys
     ) -> Iterator[InputColumn]:
+        """Yield the personal columns of the sources and seeds that aren't upstream."""
         seeds = (node for node in self._manifest.nodes.values() if node.resource_type == "seed")
         for node in (*self._manifest.sources.values(), *seeds):
             key = node.unique_id
             if key in upstream or key == model.id:
                 continue
-            if key not in self._originals:
-                keys = self._list_table_keys(key, personal_keys)
-                self._originals[key] = _fetch_readable_columns(model, node, keys)
-            yield from self._originals[key]
+            keys = self._list_table_keys(key, personal_keys)
+            what = f"The {node.resource_type} `{node.name}`, which older SQL may have read, can't be searched"
+            with model.engine.translate_errors(what, hide_values=True), model.read_committed_state():
+                columns = list(self._iter_columns(model, key, keys, may_truncate=True))
+            yield from (column for column in columns if column.is_classified)
 
 
-def _is_relevant(column: InputColumn, sources: set[str], renamed: set[str]) -> bool:
-    """Check whether to compare a column with another one, given the names from which its current SQL derives it."""
-    name = column.name.lower()
-    # A personal column can have harmless sources too, which the model may select directly.
-    if name in renamed:
-        return name not in sources
-    # Old rows could match any column by chance, so only a current source explains a match.
-    return column.is_classified or name in sources
+def _describe_table(model: DbtModel, node: Any) -> tuple[str, list[str]]:
+    """Return the SQL name and the columns of a node's table. A table that doesn't exist has neither."""
+    table = find_node_table(model.adapter, node)
+    try:
+        return table, list(model.engine.get_column_types(table)) if table else []
+    except Exception as exc:
+        if _MISSING_FILE not in str(exc):
+            raise
+        return "", []
+
+
+def _follow_sources(lineages: list[dict[str, list[str]]], start: set[str]) -> set[str]:
+    """Return some lowercase column names, and those that their values had earlier in any of the lineages."""
+    names = set(start)
+    pending = list(names)
+    while pending:
+        name = pending.pop()
+        more = set[str]().union(*(lineage.get(name, ()) for lineage in lineages)) - names - {ALL_COLUMNS}
+        names |= more
+        pending += more
+    return names
 
 
 def _find_stored_sources(model: DbtModel, columns: list[str], personal_keys: set[str]) -> dict[str, str]:
@@ -195,28 +231,3 @@ def _find_stored_sources(model: DbtModel, columns: list[str], personal_keys: set
             if has_key(source, personal_keys):
                 reasons[name] = f"is derived from `{source}` in the view's stored query"
     return reasons
-
-
-def _fetch_column(model: DbtModel, table: str, name: str, asset: str) -> InputColumn:
-    """Fetch a personal column at once, so that one whose query has failed is never reused."""
-    column = open_column(model.engine, table, name, asset, name)
-    column.hash_next_partition()
-    return column
-
-
-def _fetch_readable_columns(model: DbtModel, node: Any, keys: set[str]) -> list[InputColumn]:
-    """Fetch a table's personal columns, except those that this connection can't read, or that are too large."""
-    table = ""
-    names = list[str]()
-    # Each driver has its own exceptions, and an error may abort the transaction.
-    with suppress(Exception), model.read_committed_state():
-        table = find_node_table(model.adapter, node)
-        names = list(model.engine.get_column_types(table)) if table else []
-    columns: list[InputColumn] = []
-    for name in names:
-        with suppress(Exception), model.read_committed_state():
-            if has_key(name, keys):
-                columns.append(_fetch_column(model, table, name, node.name))
-            elif fields := fetch_personal_fields(model, table, name, node.name, keys):
-                columns.append(fields)
-    return columns

@@ -18,6 +18,7 @@ from comity.node.client import CodedReason, ColumnAnnotationSpec, PermittedOutpu
 from comity.node.client.problems import format_truncated_list
 from comity.protocol.decision_inputs.column_classes import PERSONAL, PLAIN, filter_listed_columns
 from comity.steps.dbt.column_copies import (
+    fetch_personal_fields,
     find_copies,
     find_node_table,
     has_key,
@@ -260,6 +261,10 @@ class UntracedValues:
                     # The node has already decided on an export's column that has a personal column's name.
                     label = name if is_personal else f"{name} (renamed by a hook)"
                     yield open_column(model.engine, table, name, node.name, label)
+                elif key in readable and (
+                    fields := fetch_personal_fields(model, table, name, node.name, own_keys)
+                ):
+                    yield fields
                 elif is_original and not is_personal and not has_key(name, classified):
                     yield open_column(model.engine, table, name, node.name, "")
 

@@ -58,7 +58,7 @@ class AdoptedCopies:
         self, selected: SelectedPartition, permitted: PermittedOutput, keys: PersonalKeys
     ) -> str:
         rebuild = _describe_rebuild(self._project.dbt.assets[selected.asset.name])
-        uncompared = "Its rows can't be compared with the personal columns upstream."
+        uncompared = "Its rows can't be compared with the project's personal columns."
         if not isinstance(selected.stored, DbtPartition):
             reason = f"{uncompared} {as_sentence(selected.stored.unreadable_reason)} {rebuild}."
             return reason if keys.common or keys.by_node else ""

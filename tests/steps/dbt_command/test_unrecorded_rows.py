@@ -651,3 +651,56 @@ def test_adopted_model_inherits_the_class_of_a_column_that_staging_renamed(gym):
     gym.node.comity("adopt", "+history", "--dbt", gym.folder)
 
     assert is_area_personal(gym)
+
+
+def test_source_that_cannot_be_read_is_not_assumed_to_be_unrelated(gym):
+    write_visits(gym, "email")
+    build_without_comity(gym)
+    write_visits(gym, joins_members=False)
+    gym.query("alter table raw.members rename to people")
+    gym.query("create view raw.members as select id, email::integer as email from raw.people")
+
+    report = gym.node.comity("adopt", "history", "--dbt", gym.folder, status=1)
+    gym.dbt("build").expect(1, history="error")
+
+    assert report["not_adoptable"] == ["history"]
+
+
+def test_source_whose_file_is_missing_does_not_prevent_an_adoption(gym):
+    write_visits(gym)
+    (gym.folder / "models/files.yml").write_text(
+        "sources: [{name: files, meta: {external_location: 'gone/{name}.csv'}, tables: [{name: leads}]}]"
+    )
+    build_without_comity(gym)
+
+    gym.node.comity("adopt", "history", "--dbt", gym.folder)
+
+
+def test_column_behind_an_ephemeral_model_is_compared_although_untraced_sql_mentions_it(gym):
+    gym.query("alter table raw.members rename email to extra")
+    members = "select id, extra as email from {{ source('raw', 'members') }}"
+    gym.write(staged="{{ config(materialized='ephemeral') }} " + members)
+    query = "{{ config(materialized='table') }} select id, %s as area from {{ ref('staged') }}"
+    gym.write(history=query % "email")
+    build_without_comity(gym)
+    gym.write(
+        regions="select * from {{ source('raw', 'visits') }} -- no extra rows",
+        history=query % "region" + " join {{ ref('regions') }} using (id)",
+    )
+    gym.query("create table regions as from raw.visits")
+
+    report = gym.node.comity("adopt", "+history", "--dbt", gym.folder, status=1)
+
+    assert report["not_adoptable"] == ["history"]
+
+
+def test_python_model_cannot_pass_a_personal_field_to_an_export(gym):
+    gym.query("create or replace table raw.members as select id, {'email': email} as extra from raw.members")
+    (gym.folder / "models/history.py").write_text(
+        "def model(dbt, session):\n"
+        "    return dbt.source('raw', 'members').select('id, extra.email as area')\n"
+    )
+
+    gym.dbt("build").expect(1, history="success", feed="error")
+
+    assert is_area_personal(gym)
