@@ -120,6 +120,7 @@ PROJECT_EPISODES = {
     "lost_protection": "runner=script",
     "wildcard_audit_mode": "runner=dagster",
     "new_model": "runner=dbt",
+    "unrecorded_copy": "runner=dbt",
 }
 FIXED_SEEDS = range(20, 24)
 

@@ -1,7 +1,7 @@
 """Searches a dbt table whose rows have no record for personal values, before a build keeps them or they are adopted.
 
 The SQL that produced such rows is unknown, and may have read a table that is no longer upstream. They are therefore
-compared with the personal columns of all sources and seeds, in addition to those of the models upstream.
+compared with the personal columns of all sources and seeds, in addition to its own and those of the models upstream.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import threading
 from collections import defaultdict
 from collections.abc import Collection, Iterator
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
@@ -40,19 +41,31 @@ _MISSING_FILE: Final = "No files found that match the pattern"
 """How DuckDB reports that a source's file doesn't exist. Its exception is the same as for a failed read."""
 
 
+@dataclass(slots=True)
+class _Table:
+    """A node's table, and the personal values that have been fetched from it. A missing table has no columns."""
+
+    sql: str = ""
+    names: list[str] = field(default_factory=list[str])
+    columns: dict[str, InputColumn] = field(default_factory=dict[str, "InputColumn"])
+    fields: dict[tuple[str, frozenset[str]], InputColumn | None] = field(
+        default_factory=dict[tuple[str, frozenset[str]], "InputColumn | None"]
+    )
+    """The personal values inside the other columns of a source or seed, by column and personal keys."""
+
+    def count_values(self) -> int:
+        return sum(column.row_count for column in (*self.columns.values(), *self.fields.values()) if column)
+
+
 class UnrecordedValues:
     """The searches of one dbt process, which share the columns that they fetch, and so run one at a time."""
 
     def __init__(self, manifest: Any) -> None:
         self._manifest = manifest
         self._lock = threading.Lock()
-        self._tables: dict[str, tuple[str, list[str]]] = {}
-        """The SQL name and the columns of each node's table."""
+        self._tables: dict[tuple[str, bool], _Table] = {}
+        """The table of each node, by its ID and whether it was read as an upstream table."""
         self._lineages: dict[str, dict[str, list[str]]] = {}
-        self._columns: dict[tuple[str, str, bool], InputColumn] = {}
-        """The personal columns, by node, name, and whether the column may be truncated."""
-        self._fields: dict[tuple[str, str, frozenset[str]], InputColumn | None] = {}
-        """The personal values inside the other columns of sources and seeds, by node, name, and personal keys."""
 
     def find_copies(
         self, model: DbtModel, permitted: PermittedOutput, personal_keys: PersonalKeys
@@ -64,7 +77,8 @@ class UnrecordedValues:
         """
         upstream = find_dbt_ancestors(self._manifest.flat_graph, [model.id]) - {model.id}
         with self._lock:
-            self._enforce_memory_limit()
+            if sum(table.count_values() for table in self._tables.values()) > CACHED_ROWS_MAX:
+                self._tables.clear()
             renamed = self._list_renamed_sources(upstream, personal_keys)
             inputs = list(self._iter_other_originals(model, upstream, personal_keys))
             with hide_values(model.engine), model.read_committed_state():
@@ -72,14 +86,16 @@ class UnrecordedValues:
                 behind_ephemeral: list[InputColumn] = []
                 for key in sorted(upstream):
                     keys = self._list_table_keys(key, personal_keys)
-                    for column in self._iter_columns(model, key, keys, renamed):
+                    for column in self._iter_columns(model, key, keys, renamed, is_upstream=True):
                         is_renamed = column.name.lower() in renamed and not has_key(column.name, keys)
                         (behind_ephemeral if is_renamed else inputs).append(column)
-                if not behind_ephemeral and not any(column.is_classified for column in inputs):
-                    return {}
 
                 # Unlike the lookup that follows, this raises an error if the table can't be read.
                 columns = model.engine.get_column_types(model.stored_rows)
+                inputs += self._iter_own_columns(model, columns, personal_keys)
+                if not behind_ephemeral and not any(column.is_classified for column in inputs):
+                    return {}
+
                 exempt = filter_listed_columns(columns, permitted.exempt)
                 unclassified = list_unclassified_columns(model, permitted, self._manifest)
                 names = [
@@ -90,12 +106,6 @@ class UnrecordedValues:
                     relevant = self._select_relevant({model.id, *upstream}, name, inputs, behind_ephemeral)
                     copies |= find_copies(model.engine, model.stored_rows, [name], relevant)
                 return {name: copies[name] for name in names if name in copies}
-
-    def _enforce_memory_limit(self) -> None:
-        fetched = filter(None, (*self._columns.values(), *self._fields.values()))
-        if sum(column.row_count for column in fetched) > CACHED_ROWS_MAX:
-            self._columns.clear()
-            self._fields.clear()
 
     def _select_relevant(
         self, nodes: set[str], name: str, inputs: list[InputColumn], behind_ephemeral: list[InputColumn]
@@ -151,36 +161,42 @@ class UnrecordedValues:
         return self._lineages[key]
 
     def _iter_columns(
-        self,
-        model: DbtModel,
-        key: str,
-        keys: set[str],
-        renamed: Collection[str] = (),
-        *,
-        may_truncate: bool = False,
+        self, model: DbtModel, key: str, keys: set[str], renamed: Collection[str] = (), *, is_upstream: bool
     ) -> Iterator[InputColumn]:
         """Yield a table's personal columns and, for a source or seed, the others, which can explain a match."""
         node = self._manifest.nodes.get(key) or self._manifest.sources.get(key)
         if node is None:
             return
-        if key not in self._tables:
-            self._tables[key] = _describe_table(model, node)
-        table, names = self._tables[key]
-        for name in names:
+        # A seed that isn't upstream may be loaded later in the command, and then be upstream of another model.
+        if (key, is_upstream) not in self._tables:
+            self._tables[key, is_upstream] = _describe_table(model, node)
+        table = self._tables[key, is_upstream]
+        for name in table.names:
             if has_key(name, keys) or name.lower() in renamed:
-                if (key, name, may_truncate) not in self._columns:
+                if name not in table.columns:
                     column = open_column(
-                        model.engine, table, name, node.name, name, may_truncate=may_truncate
+                        model.engine, table.sql, name, node.name, name, may_truncate=not is_upstream
                     )
                     # This fetches it at once, so that a column whose query has failed is never reused.
                     column.hash_next_partition()
-                    self._columns[key, name, may_truncate] = column
-                yield self._columns[key, name, may_truncate]
+                    table.columns[name] = column
+                yield table.columns[name]
             elif node.resource_type in ("source", "seed"):
-                place = key, name, frozenset(keys)
-                if place not in self._fields:
-                    self._fields[place] = fetch_personal_fields(model, table, name, node.name, keys)
-                yield self._fields[place] or open_column(model.engine, table, name, node.name, "")
+                place = name, frozenset(keys)
+                if place not in table.fields:
+                    table.fields[place] = fetch_personal_fields(model, table.sql, name, node.name, keys)
+                yield table.fields[place] or open_column(model.engine, table.sql, name, node.name, "")
+
+    def _iter_own_columns(
+        self, model: DbtModel, names: Collection[str], personal_keys: PersonalKeys
+    ) -> Iterator[InputColumn]:
+        """Yield a model's own personal columns, which may retain copied values that its sources no longer have."""
+        keys = self._list_table_keys(model.id, personal_keys)
+        for name in names:
+            if has_key(name, keys):
+                yield open_column(
+                    model.engine, model.stored_rows, name, model.node.name, name, may_truncate=True
+                )
 
     def _iter_other_originals(
         self, model: DbtModel, upstream: set[str], personal_keys: PersonalKeys
@@ -194,19 +210,19 @@ class UnrecordedValues:
             keys = self._list_table_keys(key, personal_keys)
             what = f"The {node.resource_type} `{node.name}`, which older SQL may have read, can't be searched"
             with model.engine.translate_errors(what, hide_values=True), model.read_committed_state():
-                columns = list(self._iter_columns(model, key, keys, may_truncate=True))
+                columns = list(self._iter_columns(model, key, keys, is_upstream=False))
             yield from (column for column in columns if column.is_classified)
 
 
-def _describe_table(model: DbtModel, node: Any) -> tuple[str, list[str]]:
-    """Return the SQL name and the columns of a node's table. A table that doesn't exist has neither."""
-    table = find_node_table(model.adapter, node)
+def _describe_table(model: DbtModel, node: Any) -> _Table:
+    if not (table := find_node_table(model.adapter, node)):
+        return _Table()
     try:
-        return table, list(model.engine.get_column_types(table)) if table else []
+        return _Table(table, list(model.engine.get_column_types(table)))
     except Exception as exc:
         if _MISSING_FILE not in str(exc):
             raise
-        return "", []
+        return _Table()
 
 
 def _follow_sources(lineages: list[dict[str, list[str]]], start: set[str]) -> set[str]:

@@ -684,10 +684,10 @@ def test_column_behind_an_ephemeral_model_is_compared_although_untraced_sql_ment
     gym.write(history=query % "email")
     build_without_comity(gym)
     gym.write(
-        regions="select * from {{ source('raw', 'visits') }} -- no extra rows",
+        regions="select id, region, hash(*columns(*)) as extra from {{ source('raw', 'visits') }}",
         history=query % "region" + " join {{ ref('regions') }} using (id)",
     )
-    gym.query("create table regions as from raw.visits")
+    gym.query("create table regions as select id, region, 0 as extra from raw.visits")
 
     report = gym.node.comity("adopt", "+history", "--dbt", gym.folder, status=1)
 
@@ -700,6 +700,18 @@ def test_python_model_cannot_pass_a_personal_field_to_an_export(gym):
         "def model(dbt, session):\n"
         "    return dbt.source('raw', 'members').select('id, extra.email as area')\n"
     )
+
+    gym.dbt("build").expect(1, history="success", feed="error")
+
+    assert is_area_personal(gym)
+
+
+def test_copies_are_found_if_only_the_same_table_still_has_the_personal_values(gym):
+    query = "{{ config(materialized='incremental') }} select id, email, %s as area from {{ source('raw', 'members') }}"
+    gym.write(history=query % "email")
+    build_without_comity(gym)
+    gym.query("delete from raw.members")
+    gym.write(history=query % "'north'")
 
     gym.dbt("build").expect(1, history="success", feed="error")
 

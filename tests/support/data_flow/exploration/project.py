@@ -22,6 +22,7 @@ from data_flow.deployment import RunResult, run_assets
 from data_flow.exploration.combinations import Combination
 from data_flow.exploration.runners import COPY_COMMAND
 from dbt_commands import DbtCommand
+from dbt_processes import DBT, run_dbt
 from file_contents import extract_searchable_text
 from in_process_nodes import build_clean_environment
 from released_pipeline import override_environment
@@ -79,6 +80,10 @@ DBT_FILES = {
     "models/customers.sql": "{{ config(materialized='table') }} select * from {{ source('main', 'landing') }}",
 }
 DBT_SCHEMA = "feeds"
+INCREMENTAL_MODEL = """
+{{ config(materialized='incremental', full_refresh=var('rebuild', none)) }}
+select * replace (PLAN as plan) from {{ source('main', 'landing') }}
+"""
 PYTHON_MODEL = """
 def model(dbt, session):
     dbt.config({options})
@@ -98,6 +103,7 @@ class Project:
         table: what `comity export` reads from the warehouse.
         copying_code: the dbt code that copies `last_name` into `plan`, as a value of `COPYING_MISTAKES`, if any.
         other_models: the dbt models that share the export's schema.
+        dbt_options: the options of `dbt run`.
     """
 
     def __init__(self, directory: Path, combination: Combination):
@@ -112,6 +118,7 @@ class Project:
         self.table = "customers"
         self.copying_code = ""
         self.other_models = list[str]()
+        self.dbt_options = list[str]()
         self._variables = {"COMITY_HOME": str(directory / "node")}
         self._is_governed = combination.source == "governed"
         self._node = None
@@ -182,6 +189,8 @@ class Project:
             f"{{{{ config(materialized='{kind}', schema='{DBT_SCHEMA}') }}}} select * from {{{{ {source} }}}}"
         )
         files = DBT_FILES | {f"models/{name}.sql": model for name in (self.name, *self.other_models)}
+        if self.combination.mistake == "unrecorded_copy":
+            files["models/customers.sql"] = INCREMENTAL_MODEL.replace("PLAN", self.plan_source)
         if self.copying_code:
             self._add_copying_code(files, kind)
         return files
@@ -264,8 +273,12 @@ class Project:
         with duckdb.connect(self.folder / "warehouse.duckdb") as connection:
             connection.execute("drop table if exists landing")
             connection.from_df(table).create("landing")
-        command = DbtCommand(self.folder, "run", **self._variables)
+        command = DbtCommand(self.folder, "run", *self.dbt_options, **self._variables)
         return RunResult(command.status == 0, json.dumps(command.artifact) + command.output)
+
+    def build_without_comity(self, model: str) -> None:
+        self.write_code()
+        run_dbt([DBT, "run", "--select", model], self.folder, COMITY_GOVERNED="1").check_returncode()
 
     def execute(self, sql: str) -> None:
         with duckdb.connect(self.folder / "warehouse.duckdb") as connection:

@@ -120,6 +120,8 @@ class ProjectEpisode:
         self._comity("policy", "publish", "--yes")
         if self.combination.mistake == "wildcard_audit_mode":
             self._comity("audit-mode", "end", "*/**")
+        if self.combination.mistake == "unrecorded_copy":
+            self.project.dbt_options = ["--vars", "{rebuild: true}"]
 
     # Operations
 
@@ -218,3 +220,9 @@ class ProjectEpisode:
 
     def make_hook_copy(self) -> None:
         self.project.copying_code = "hook_copy"
+
+    def make_unrecorded_copy(self) -> None:
+        """Leave copied names in an incremental model. The next batch replaces them in the source."""
+        self.project.plan_source = "last_name"
+        self.project.build_without_comity("customers")
+        self.project.plan_source = "plan"
