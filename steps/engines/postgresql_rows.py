@@ -121,6 +121,10 @@ def open_postgresql_reader(
         if engine.get_type_family(column.type_name) == "nested"
         and not re.fullmatch(r"jsonb?(\[])?", column.type_name)
     }
+    # An irregular array of bytes is read as hex, in which the checks of values would see nothing.
+    for column, plan in zip(columns, plans, strict=True):
+        if column.type_name == "bytea[]" and not plan.dimensions:
+            markers[column.name] = ["JSON"]
     schema = empty.schema.with_metadata({TYPE_MARKERS_KEY: json.dumps(markers)} if markers else {})
     schema = with_stable_types(schema, _list_stable_types(columns, plans))
     for position, column in enumerate(columns):

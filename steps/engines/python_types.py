@@ -31,6 +31,7 @@ from comity.steps.tables.data_frames import (
 from comity.steps.tables.formats import UnwritableError, build_unwritable_error
 from comity.steps.tables.infinite_dates import replace_infinite_dates
 from comity.steps.tables.leaves import list_leaf_types, map_leaves
+from comity.steps.tables.local_time import convert_to_local_time
 from comity.steps.tables.pandas_types import ARROW_ERRORS, convert_to_pandas
 
 _DOUBLE_DIGITS: Final = 15
@@ -175,7 +176,7 @@ def _narrow_to_numpy_type(column: Any, client_types: ClientTypes) -> Any:
             return column.cast(pa.float64())
         if pa.types.is_timestamp(kind):
             if kind.tz and client_types == "spark":
-                return _convert_to_local_time(column).cast(pa.timestamp("ns"))
+                return _remove_time_zone(column).cast(pa.timestamp("ns"))
             return column.cast(pa.timestamp("ns", kind.tz))
         if pa.types.is_duration(kind):
             return column.cast(pa.duration("ns"))
@@ -192,9 +193,9 @@ def _widen_numbers(array: Any) -> Any:
     return array.cast(pa.int64()) if pa.types.is_signed_integer(array.type) else array
 
 
-def _convert_to_local_time(column: Any) -> Any:
+def _remove_time_zone(column: Any) -> Any:
     """Remove the time zone from timestamps. Raise `ArrowInvalid` if one is in the hour that repeats in autumn."""
-    local = pc.local_timestamp(column)
+    local = convert_to_local_time(column)
     pc.assume_timezone(local, column.type.tz, ambiguous="raise")
     return local
 

@@ -34,6 +34,7 @@ from comity.steps.tables.data_frames import ARROW, POLARS, RELATION, convert_to_
 from comity.steps.tables.duckdb_types import is_duckdb_relation
 from comity.steps.tables.formats import build_unwritable_error, is_spark_batch_frame, is_spark_class, is_table
 from comity.steps.tables.json_values import collect_json_values
+from comity.steps.tables.local_time import convert_to_local_time
 from comity.steps.tables.pandas_types import ARROW_ERRORS, concatenate_string_bytes
 from comity.steps.tables.parquet_batches import ParquetTable
 from comity.steps.tables.table_inspection import (
@@ -321,7 +322,7 @@ def _normalize_for_string_cast(cells: Any) -> Any:
     """Convert an array so that equal values cast to the same string: `3.0` becomes `3`, and midnight becomes a date."""
     kind = cells.type
     if pa.types.is_timestamp(kind):
-        local = pc.local_timestamp(cells) if kind.tz else None
+        local = convert_to_local_time(cells) if kind.tz else None
         if local is not None and pc.floor_temporal(local, unit="day").equals(local):
             cells = local
         cells = cells.cast(pa.timestamp("us"), safe=False)

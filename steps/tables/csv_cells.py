@@ -38,6 +38,7 @@ import numpy as np
 
 from comity.steps.tables import duckdb_types
 from comity.steps.tables.formats import FileFormatError, build_unwritable_error
+from comity.steps.tables.local_time import convert_to_local_time
 from comity.steps.tables.pandas_types import (
     STRING_TYPES,
     convert_to_pandas,
@@ -659,7 +660,7 @@ def format_dates(column: Any) -> Any:
     utc = column.cast(pa.timestamp(kind.unit))
     if kind.tz == "UTC":
         return pc.binary_join_element_wise(utc.cast(pa.string()), "Z", "")
-    local = pc.local_timestamp(column)
+    local = convert_to_local_time(column)
     seconds = pc.subtract(local, utc).cast(pa.duration("s")).cast(pa.int64())
     offsets = pc.unique(seconds).drop_null()
     positions = pc.index_in(seconds, value_set=offsets)

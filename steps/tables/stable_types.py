@@ -44,7 +44,8 @@ def cast_to_stable_types(table: Table, types: Mapping[str, Any]) -> Table:
         except pa.ArrowException:
             message = (
                 f"Column {field.name!r} has a value that doesn't fit {kind}, its type in every Parquet file of this"
-                " export. In a view, cast the column to text, or to a type such as numeric(18, 4)."
+                " export. In a view, cast the column to text or to a type such as numeric(18, 4), or"
+                " replace NaN with null."
             )
             raise build_unwritable_error("column_not_writable", message, column=field.name) from None
     return table

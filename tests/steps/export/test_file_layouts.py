@@ -269,6 +269,21 @@ def test_numeric_without_a_precision_has_the_same_type_every_day(shop):
 
 
 @uses_postgresql
+@pytest.mark.parametrize("file", ["day.csv", "day.parquet"])
+def test_irregular_array_of_bytes_is_not_sent_as_unscanned_hex(shop, file):
+    shop.start('outgoing\nkeep = ["parts"]')
+    warehouse = create_warehouse("postgresql")
+    warehouse.run("create table {s}.blobs (parts bytea[])")
+    warehouse.run("insert into {s}.blobs values (array['jo@mail.example'::bytea]), (array[['a'::bytea]])")
+
+    shop.export(
+        "--table", f"{warehouse.schema}.blobs", source=get_postgresql_url(warehouse), to=file, status=1
+    )
+
+    assert not Path(file).exists()
+
+
+@uses_postgresql
 def test_session_time_zone_without_an_iana_name_becomes_utc(shop, monkeypatch):
     shop.start('outgoing\nkeep = ["seen"]')
     warehouse = create_warehouse("postgresql")
