@@ -23,7 +23,7 @@ from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.derived_state.export_attempts import list_attempts, list_feed_statuses
 from comity.node.derived_state.sequence_numbers import compute_next_sequences
 from comity.node.intents.execution import recipient_publishing
-from comity.node.intents.execution.attempt_reports import fail_attempt
+from comity.node.intents.execution.attempt_reports import fail_attempt, find_version_of_run
 from comity.protocol.serialization.identifiers import PRODUCTION
 
 routes = create_role_routes("bridge")
@@ -75,7 +75,8 @@ async def report_attempt_failure(at: NodeContextParam, body: AttemptFailureReque
 
     def report() -> Attempt:
         at.require_authorized(AssetAccess([body.asset], PRODUCTION))
-        core, version = find_authorized_version(at, body.version) if body.version else (at.core, None)
+        hex_id = body.version or find_version_of_run(at.core, resolve_asset_id(at.core, body.asset), body.run)
+        core, version = find_authorized_version(at, hex_id) if hex_id else (at.core, None)
         return fail_attempt(core, resolve_asset_id(core, body.asset), version, body)
 
     return await at.call_and_respond(report)

@@ -20,13 +20,19 @@ from comity.node.derived_state.export_attempts import find_attempt, identify_ver
 from comity.node.derived_state.locations import is_within
 from comity.node.derived_state.recipients import get_latest_restore, list_export_recipients
 from comity.node.derived_state.sequence_numbers import list_numbered_attempts
-from comity.node.derived_state.versions import Version
+from comity.node.derived_state.versions import (
+    Version,
+    find_latest_version_records,
+    get_producing_run,
+    is_sent_by_export,
+)
 from comity.node.intents.execution import pseudonym_holders
 from comity.node.intents.execution.attempt_observations import record_attempt_failure, record_attempt_start
 from comity.node.intents.execution.delivery_observations import require_route
 from comity.node.messages.escaping import is_visible, quote_for_shell
 from comity.node.store.state_rows import AttemptRow
 from comity.protocol.bodies.deliveries import LOCATION_CHARS_MAX
+from comity.protocol.serialization.identifiers import PRODUCTION
 from comity.protocol.serialization.name_escaping import unescape_column_name
 
 FAILURES_MAX: Final = 1_000
@@ -93,6 +99,21 @@ def finish_attempt(core: CoalitionCore, version: Version) -> None:
     attempt = _describe_version(core, version, "")
     attempt = find_attempt(core, attempt.asset, attempt.version) or attempt
     _save_attempt(core, replace(attempt, status="delivered", cause=""))
+
+
+def find_version_of_run(core: CoalitionCore, asset: str, run: str) -> str:
+    """Return the ID of a version that a run has recorded but not tried to send, or an empty string.
+
+    A job that is interrupted during its commit never learns that ID, so its report of the failure lacks it.
+    """
+    for coalition, version in find_latest_version_records(core, asset, "", PRODUCTION):
+        is_own = (
+            is_sent_by_export(coalition, version.body)
+            and get_producing_run(coalition, version.body).run == run
+        )
+        if is_own and find_attempt(coalition, asset, identify_version(coalition, version)) is None:
+            return version.id.hex()
+    return ""
 
 
 def fail_attempt(

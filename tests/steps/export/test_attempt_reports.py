@@ -7,6 +7,7 @@ import pytest
 from comity.node.cli.terminal.progress import ProgressLine
 from comity.node.client.recipient_client import fetch_attempts
 from comity.steps.export import destinations
+from comity.steps.export.staging import ExportLocation
 from export_destinations import open_destination
 from export_shop import VENDOR
 from study_coalitions import APPROVED, DEFERRED, build_asset_rule
@@ -88,6 +89,25 @@ def test_interrupt_before_the_commit_is_a_failure_and_after_it_is_unconfirmed(sh
     )
 
     assert list_results(shop) == [("failed", "export_interrupted"), ("unconfirmed", "export_interrupted")]
+
+
+def test_interrupt_before_the_job_learns_of_its_version_is_no_possible_disclosure(shop, monkeypatch):
+    commit = ExportLocation.commit
+
+    def commit_and_interrupt(location, lifecycle):
+        commit(location, lifecycle)
+        raise KeyboardInterrupt
+
+    shop.start()
+    monkeypatch.setattr(ExportLocation, "commit", commit_and_interrupt)
+    shop.node.run_for_output(
+        "export", "exports/vendor", "--from", "customers.csv", "--to", "vendor.csv", status=130
+    )
+
+    (attempt,) = fetch_attempts(shop.node.bridge, "exports/vendor")
+    assert attempt.status == "failed"
+    assert attempt.version
+    assert shop.node.comity("uses", "exports/vendor")["unconfirmed_deliveries"] == []
 
 
 def test_version_that_a_changed_list_canceled_is_a_failed_attempt(shop, monkeypatch):
