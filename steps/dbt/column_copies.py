@@ -32,6 +32,7 @@ ORDERED_ROWS_MAX: Final = 100_000
 DISTINCT_VALUES_MAX: Final = 10_000_000
 """The number of distinct values that are fetched from a longer column. They have to fit in memory."""
 _DATE: Final = re.compile(r"\d{4}-\d\d-\d\d")
+_MIDNIGHT: Final = r"^(\d{4}-\d\d-\d\d)[ T]00:00:00(?:\.0+)? ?(?:Z|UTC|[-+]\d\d(?::?\d\d)?)?$"
 _NOTHING_TO_SPLIT: Final = r"^(?:[A-Za-z]*|[-+:. 0-9]*)$"
 _WORD: Final = re.compile(r"[^\W\d_]{2,}")
 
@@ -79,7 +80,7 @@ def _fetch_values(
     engine: Engine, rows: str, name: str, *, with_words: bool = False, may_truncate: bool = False
 ) -> Any:
     """Fetch a column as an Arrow array of strings. `with_words` appends the words of the values that have several."""
-    from comity.steps.tables.arrow import pa
+    from comity.steps.tables.arrow import pa, pc
 
     column = f"comity_rows.{engine.quote_identifier(name)}"
     text = engine.build_text_extraction_sql(column, engine.get_column_types(rows)[name])
@@ -92,7 +93,13 @@ def _fetch_values(
         if sum(map(len, chunks)) > DISTINCT_VALUES_MAX and not may_truncate:
             raise EngineFailedError(f"Column {name!r} has more than {DISTINCT_VALUES_MAX:,} distinct values.")
     cells = pa.chunked_array(chunks, pa.large_string())
+    # pandas turns a date into a timestamp at midnight.
+    cells = pc.replace_substring_regex(cells, _MIDNIGHT, r"\1") if _has_dates(cells) else cells
     return pa.chunked_array([*chunks, _split_words(cells)]) if with_words else cells
+
+
+def _has_dates(cells: Any) -> bool:
+    return any(map(_DATE.match, cells.drop_null()[:1].to_pylist()))
 
 
 def _split_words(cells: Any) -> Any:
@@ -193,7 +200,7 @@ def find_copies(engine: Engine, rows: str, names: list[str], inputs: list[InputC
             continue
         cells = _fetch_values(engine, rows, name)
         # Counts and labels often coincide with personal values, but a whole column of dates rarely does.
-        has_dates = any(map(_DATE.match, cells.drop_null()[:1].to_pylist()))
+        has_dates = _has_dates(cells)
         for values in (cells, _split_words(cells)):
             for match in _match_values(name, values, inputs, sources):
                 if match.extent != "doubtful" or has_dates:

@@ -73,6 +73,7 @@ from comity.steps.dbt.restricting import (
 )
 from comity.steps.dbt.scans import describe_content, measure_model, plan_scans, require_pii_scan
 from comity.steps.dbt.self_test import SelfTest
+from comity.steps.dbt.source_classes import SourceClasses
 from comity.steps.dbt.source_files import SourceFileCheck
 from comity.steps.dbt.stored_failures import find_failure_tables
 from comity.steps.dbt.undeclared_exports import UndeclaredExports
@@ -86,7 +87,7 @@ from comity.steps.dbt.untraced_values import UntracedValues, annotate_copies, de
 from comity.steps.enforcement.export_checks import require_allowlist
 from comity.steps.engines.postgresql_statistics import clear_statistics
 from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion
-from comity.steps.tables.formats import UnwritableError, as_sentence
+from comity.steps.tables.formats import UnwritableError, as_sentence, build_unwritable_error
 
 FOLLOW_UPS_MAX: Final = 3
 """The number of follow-up decisions for one model. Its hooks can change what its query reads, and copy values."""
@@ -161,6 +162,7 @@ class PermitEnforcer:
         """The models that are waiting for that lock. One decision covers all of them."""
         self._sources = SourceFileCheck(plan.sources)
         self._rules = RelationRules(plan.relations, plan.defined_assets)
+        self._source_classes = SourceClasses(plan)
         self._untraced = UntracedValues(plan)
         self._exposed = ExposedViews(plan, None, self._untraced, self._self_test)
         self._graph: Mapping[str, Any] = {}
@@ -186,7 +188,8 @@ class PermitEnforcer:
         self._manifest = manifest
         self._tracer = ModelTracer(self._plan, manifest)
         self._inputs = InputVersions(self._plan, manifest)
-        self._untraced = UntracedValues(self._plan, manifest)
+        self._source_classes = SourceClasses(self._plan, manifest, self._fetch_classes)
+        self._untraced = UntracedValues(self._plan, manifest, self._source_classes)
         self._exposed = ExposedViews(self._plan, manifest, self._untraced, self._self_test)
         self._undeclared_exports = UndeclaredExports(self._plan, manifest)
         self._plan.stopped.update(find_unapproved_variables(self._plan, manifest))
@@ -194,6 +197,16 @@ class PermitEnforcer:
         for model, tables in find_failure_tables(manifest).items():
             if model in self._states:
                 self._states[model].failure_tables[:] = tables
+
+    def _fetch_classes(self, model: str) -> dict[str, list[str]]:
+        request = FollowUpRequest(self._plan.revision, {}, classes_of=model)
+        response = self._follow_up(request) if self._follow_up is not None else None
+        if response is None or response.classes is None:
+            problem = (
+                f"A source names the table of {model}, but Comity can't look up the classes of that model."
+            )
+            raise build_unwritable_error("columns_undeclared", problem, "Read it with `ref` instead.")
+        return response.classes
 
     def announce_hook_targets(self) -> None:
         """Tell the node which tables the project's hooks write, or else stop every model, and with it its hooks."""
@@ -489,6 +502,11 @@ class PermitEnforcer:
 
     def _trace_columns(self, model: DbtModel, permitted: PermittedOutput) -> PermittedOutput:
         permitted = withhold_derived_columns(model, permitted, self._tracer)
+        if is_unrestricted(permitted):
+            # The built columns are checked, but a failed lookup must come before the table is replaced.
+            self._source_classes.find_classified_columns(model)
+        else:
+            self._source_classes.require_declared(model, permitted)
         require_classified_older_rows(model, permitted, self._collect_withheld_upstream_columns(model))
         self._undeclared_exports.require_private_schemas(model, permitted)
         return permitted
@@ -634,6 +652,7 @@ class PermitEnforcer:
             # A microbatch model has no SQL of its own, and its batches' connections are closed.
             compiled = model if model is batch else DbtModel(model.adapter, batch.node, batch.context)
             withhold_derived_columns(compiled, self._plan.models[model.id], self._tracer, columns)
+            self._source_classes.require_declared(compiled, self._plan.models[model.id], columns)
 
     def _declare_built_columns(self, model: DbtModel, error: UndeclaredSourcesError) -> None:
         """Continue under a permit that has the classes of a built model's columns, or refuse to record the model."""

@@ -63,6 +63,15 @@ class _TableColumns:
         return replace(sources, complete=False) if self.has_missing and result is None else sources
 
 
+def trace_with_tables(model: DbtModel, built: Sequence[str] | None) -> SqlSources:
+    """Trace every column of a query, or of its `built` table, including the columns that keep their names."""
+    if built is None and not model.has_header:
+        model.run_pre_hooks()
+        built = list(model.engine.get_column_types(model.subquery))
+    result = [name for name in built or () if model.engine.fold_case(name) not in model.bookkeeping_columns]
+    return _TableColumns(model, KnownColumns()).trace(result or None)
+
+
 class ModelTracer:
     """The tracer of one dbt process. dbt's threads can share an instance."""
 

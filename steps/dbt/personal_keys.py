@@ -9,7 +9,15 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
 from comity.node.client.relation_schemas import RelationsResponse
-from comity.steps.engines.lost_classes import split_column_keys
+from comity.protocol.decision_inputs.column_classes import WILDCARD, compute_policy_column_key
+from comity.steps.engines.lost_classes import compute_column_key_hex, split_column_keys
+
+
+def compute_listed_key(name: str) -> str:
+    """Return the hex key of a column's name, or of a policy's wildcard such as `*email`."""
+    return (
+        compute_policy_column_key(name).hex() if name.startswith(WILDCARD) else compute_column_key_hex(name)
+    )
 
 
 @dataclass(frozen=True, slots=True)

@@ -55,6 +55,7 @@ from comity.steps.dbt.restricting import (
 )
 from comity.steps.dbt.scans import require_pii_scan
 from comity.steps.dbt.self_test import HASH, UPLOAD, SelfTest
+from comity.steps.dbt.source_classes import SourceClasses
 from comity.steps.dbt.step_models import DbtModels, find_unsupported_model
 from comity.steps.dbt.undeclared_exports import UndeclaredExports
 from comity.steps.dbt.untraced_models import UntracedModels
@@ -201,7 +202,8 @@ class RefusalPredictor:
         self._undeclared = UndeclaredExports(plan, manifest)
         self._inputs = InputVersions(replace(plan, models=plan.predicted), manifest)
         self._self_test = _ReadOnlySelfTest()
-        self._untraced = UntracedValues(plan, manifest)
+        self._source_classes = SourceClasses(plan, manifest)
+        self._untraced = UntracedValues(plan, manifest, self._source_classes)
         self._tracer = ModelTracer(plan, manifest)
         self._exposed = ExposedViews(plan, manifest, self._untraced, self._self_test)
         if manifest is not None and plan.predicted:
@@ -280,8 +282,23 @@ class RefusalPredictor:
 
     def find_copies(self, model: DbtModel) -> list[ColumnAnnotationSpec]:
         """Return the annotations that an enforced build would add for an internal model's copies of personal values."""
+        notes = list[ColumnAnnotationSpec]()
         with suppress(Exception):
-            return annotate_copies(self._untraced.find_internal_copies(model, self._plan.predicted[model.id]))
+            permitted = self._plan.predicted[model.id]
+            notes += annotate_copies(self._untraced.find_internal_copies(model, permitted))
+            with model.read_committed_state():
+                notes += self._find_source_classes(model, permitted)
+        return notes
+
+    def _find_source_classes(self, model: DbtModel, permitted: PermittedOutput) -> list[ColumnAnnotationSpec]:
+        """Return the classes that a built model gets from its sources, or raise `UnwritableError` for an export."""
+        try:
+            if self._source_classes.find_classified_columns(model):
+                self._source_classes.require_declared(
+                    model, permitted, model.find_table_columns(model.stored_rows) or []
+                )
+        except UndeclaredSourcesError as exc:
+            return exc.columns
         return []
 
     def _check_model(self, model: DbtModel, permitted: PermittedOutput) -> None:
@@ -315,5 +332,6 @@ class RefusalPredictor:
                 check = require_no_pii if permitted.has_allowlist else require_no_keys_or_ssns
                 check(rows.scan_for_pii(permitted), permitted)
             self._untraced.require_no_copies(model, permitted, model.stored_rows)
+            self._find_source_classes(model, permitted)
             if model.has_reused_table:
                 require_no_withheld_values(model, permitted)

@@ -25,6 +25,7 @@ from comity.node.client import (
     SourceManifest,
     StepRequest,
 )
+from comity.node.client.column_schemas import ColumnClassesRequest
 from comity.node.client.model_lineage import ModelLineage, ModelLineageClient
 from comity.node.client.permit_values import PermitValues
 from comity.node.client.problems import format_truncated_list
@@ -223,6 +224,13 @@ class StepPlan:
         self, step: StepLifecycle, log: Callable[[str, int], None], request: FollowUpRequest
     ) -> FollowUpResponse:
         """Request a follow-up decision if dbt has traced new sources, and return the terms that dbt lacks."""
+        if request.classes_of:
+            with suppress(NodeError):
+                form = ColumnClassesRequest(self.plan.names[request.classes_of], [])
+                return FollowUpResponse(
+                    request.revision, classes=step.client.find_column_classes(form).classes
+                )
+            return FollowUpResponse(request.revision)
         with self.lock:
             failed = self._request_decision(step, log, request.traced) if request.traced else {}
             if request.changed_views:

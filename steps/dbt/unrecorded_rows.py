@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 from comity.libraries.sql_tracing.dbt_manifest import may_retain_older_rows
-from comity.libraries.sql_tracing.dbt_support import STANDARD_MATERIALIZATIONS
+from comity.libraries.sql_tracing.dbt_support import STANDARD_MATERIALIZATIONS, STORED_QUERY_MATERIALIZATIONS
 from comity.node.client import CodedReason, ColumnAnnotationSpec, PermittedOutput
 from comity.node.client.problems import format_truncated_list
 from comity.node.client.relation_schemas import UnrecordedBuilds
@@ -125,12 +125,18 @@ def describe_retained_classes(graph: Mapping[str, Any], models: Iterable[str]) -
     """Explain how to clear a class, including one that only the older rows of incremental models or snapshots have."""
     names = list[str]()
     snapshots = list[str]()
+    custom = list[str]()
     for key in sorted(models):
-        node = graph.get("nodes", {}).get(key)
-        if node and node["config"].get("materialized") == "incremental" and may_retain_older_rows(graph, key):
+        if not may_retain_older_rows(graph, key):
+            continue
+        node = graph["nodes"][key]
+        kind = node["config"].get("materialized")
+        if kind == "incremental":
             names.append(node["name"])
-        elif node and node["config"].get("materialized") == "snapshot":
+        elif kind == "snapshot":
             snapshots.append(node["name"])
+        elif kind not in STORED_QUERY_MATERIALIZATIONS:
+            custom.append(node["name"])
     advice = ["If the personal data is a mistake, correct that model, and rebuild it with its descendants."]
     if names:
         advice.append(_describe_incremental_fix(names))
@@ -138,6 +144,11 @@ def describe_retained_classes(graph: Mapping[str, Any], models: Iterable[str]) -
         advice.append(
             f"If the class comes from the history of a snapshot ({format_truncated_list(snapshots)}), clear it by"
             " dropping that table and giving the snapshot a new name."
+        )
+    if custom:
+        advice.append(
+            f"A model with a custom materialization ({format_truncated_list(custom)}) keeps its earlier classes until"
+            " you build it once with `materialized='table'`."
         )
     return " ".join(advice)
 

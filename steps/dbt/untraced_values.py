@@ -33,6 +33,7 @@ from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.personal_keys import PersonalKeys
 from comity.steps.dbt.plan import DbtPlan, ModelResult
 from comity.steps.dbt.quarantine import quarantine_relation
+from comity.steps.dbt.source_classes import SourceClasses
 from comity.steps.dbt.table_changes import drop_relation
 from comity.steps.dbt.unrecorded_values import UnrecordedValues
 from comity.steps.dbt.untraced_models import UNTRACED_CODE, UntracedModels
@@ -53,8 +54,11 @@ _UNCOMPARED: Final = f"depends on {UNTRACED_CODE}, and can't be compared with it
 class UntracedValues:
     """The check of one dbt process. dbt's threads can share an instance."""
 
-    def __init__(self, plan: DbtPlan, manifest: Any = None) -> None:
+    def __init__(
+        self, plan: DbtPlan, manifest: Any = None, source_classes: SourceClasses | None = None
+    ) -> None:
         self._plan = plan
+        self._source_classes = source_classes or SourceClasses(plan, manifest)
         self._manifest = manifest
         self._marked = dict(plan.relations.untraced_keys)
         """The `RelationBuild.untraced_keys` of each model that has them, including this command's builds."""
@@ -255,9 +259,14 @@ class UntracedValues:
                 continue
             own_keys = keys | list_declared_keys(self._manifest, key)
             renamed = {new for old, new in untraced.renamed.get(key, ()) if has_key(old, own_keys)}
+            elsewhere = self._source_classes.find_keys(key, model.id).get(PERSONAL, set[str]())
             for name in model.engine.get_column_types(table):
                 is_personal = has_key(name, own_keys)
-                if key in readable and (is_personal or name.lower() in renamed):
+                if key in readable and has_key(name, elsewhere):
+                    yield open_column(
+                        model.engine, table, name, node.name, f"{name} (personal in another model)"
+                    )
+                elif key in readable and (is_personal or name.lower() in renamed):
                     # The node has already decided on an export's column that has a personal column's name.
                     label = name if is_personal else f"{name} (renamed by a hook)"
                     yield open_column(model.engine, table, name, node.name, label)

@@ -10,12 +10,10 @@ from functools import cached_property
 from comity.node.client import PermittedOutput
 from comity.node.client.relation_schemas import RelationsRequest
 from comity.node.client.stored_data_client import fetch_relations
-from comity.protocol.decision_inputs.column_classes import WILDCARD, compute_policy_column_key
 from comity.steps.dbt.live_tables import ModelAsset
-from comity.steps.dbt.personal_keys import PersonalKeys
+from comity.steps.dbt.personal_keys import PersonalKeys, compute_listed_key
 from comity.steps.dbt.untraced_values import format_copies
 from comity.steps.engines.engine_base import EngineFailedError
-from comity.steps.engines.lost_classes import compute_column_key_hex
 from comity.steps.stored_data.dbt_partitions import DbtPartition
 from comity.steps.stored_data.project import SelectedPartition, StoredProject
 from comity.steps.stored_data.upstream_classes import UpstreamClasses, list_with_ancestors
@@ -40,7 +38,7 @@ class AdoptedCopies:
         for name, node in ids.items():
             # A source has no entry of its own, so it is searched with the keys of the models that read it.
             for each in self.traced.keys() & {name, *(set(self._project.parents[name]) - ids.keys())}:
-                keys.add(node, map(_compute_key, self.traced[each].personal))
+                keys.add(node, map(compute_listed_key, self.traced[each].personal))
         return keys
 
     def needs_comparison(self, selected: SelectedPartition) -> bool:
@@ -101,9 +99,3 @@ def _describe_rebuild(model: ModelAsset) -> str:
     if config.get("materialized") == "incremental":
         return "Materialize the asset again with --full-refresh"
     return "Materialize the asset again"
-
-
-def _compute_key(name: str) -> str:
-    return (
-        compute_policy_column_key(name).hex() if name.startswith(WILDCARD) else compute_column_key_hex(name)
-    )

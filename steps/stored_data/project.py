@@ -152,6 +152,11 @@ class SelectedPartition:
         reason = error.problem
         if len(columns) > 1:
             reason += f" Withheld columns with values: {format_column_names(columns)}."
+        if columns and self.stored.matches(self.record):
+            reason += (
+                " The data still matches its record. This check uses the current policy and the inputs' latest classes,"
+                " so an input may have gained a class after these rows were written."
+            )
         result = InspectionResult(self.asset.name, "violates", self.partition, self.record.actuation, reason)
         return replace(result, columns=columns, is_overwritten=self.may_be_overwritten())
 
