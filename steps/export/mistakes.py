@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Collection, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, replace
-from itertools import chain, product
+from itertools import chain
 from typing import Any, Final
 
 from comity.node.client import PermittedOutput
@@ -22,14 +20,13 @@ from comity.steps.enforcement.export_checks import build_personal_data_error, fo
 from comity.steps.enforcement.nested_fields import require_no_unrestrictable_columns
 from comity.steps.enforcement.obligations import parse_column_obligations
 from comity.steps.enforcement.restriction import iter_nested_columns
+from comity.steps.export.duplicate_columns import find_duplicates
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
 from comity.steps.tables.arrow import Table, pa, pc
 from comity.steps.tables.formats import build_unwritable_error
 from comity.steps.tables.layout_writer import find_layout_source
 from comity.steps.tables.pandas_types import STRING_TYPES, decode_dictionary
 
-DISTINCT_VALUES_MIN: Final = 3
-"""Columns with fewer distinct values, such as flags, are often equal by coincidence."""
 CATEGORIES_MAX: Final = 250
 """The most distinct values that a column of repeated labels, such as countries, is expected to have."""
 
@@ -72,37 +69,30 @@ def get_list_name(permitted: PermittedOutput, value: object) -> str:
 
 
 def require_no_duplicate_of_replaced(sample: Table, permitted: PermittedOutput) -> None:
-    """Refuse a column that would be sent unchanged, although it equals a replaced column in every sampled row."""
+    """Refuse a column that would be sent unchanged, although it duplicates a replaced column in the sample."""
     allowed = permitted.filter_allowed_columns(sample.column_names)
     exempt = filter_listed_columns(allowed, permitted.export.unsearched if permitted.export else ())
     replaced = find_replaced_columns(allowed, permitted)
-    for source, name in product(sorted(replaced), sorted(set(allowed) - replaced - set(exempt))):
-        if _has_same_values(sample.column(source), sample.column(name)):
-            text = (
-                f"Column {name!r} has the same values as {source!r}, which the permit replaces. Replace both, remove"
-                f" {name!r} from `keep`, or list it under `plain` if it may be sent."
-            )
-            raise build_unwritable_error("column_copied", text, column=name, source=source)
+    unchanged = sorted(set(allowed) - replaced - set(exempt))
+    for name, (source, *_) in find_duplicates(sample, unchanged, sorted(replaced)).items():
+        text = (
+            f"Column {name!r} has the same values as {source!r}, which the permit replaces. Replace both, remove"
+            f" {name!r} from `keep`, or list it under `plain` if it may be sent."
+        )
+        raise build_unwritable_error("column_copied", text, column=name, source=source)
 
 
 def require_no_duplicate_of_withheld(
     sample: Table, permitted: PermittedOutput, lifecycle: StepLifecycle
 ) -> None:
-    """Refuse a column that would be sent unchanged, although it equals a withheld one in every sampled row.
+    """Refuse a column that would be sent unchanged, although it duplicates a withheld one in the sample.
 
     The withheld column must be personal, or contain text that could identify someone.
     """
     allowed = permitted.filter_allowed_columns(sample.column_names)
     unchanged = sorted(set(allowed) - find_replaced_columns(allowed, permitted))
-    withheld = defaultdict[object, list[str]](list)
-    for name in sorted(set(sample.column_names).difference(allowed)):
-        withheld[_read_first_texts(sample.column(name))].append(name)
-    notes: list[ColumnAnnotationSpec] = []
-    for name in unchanged:
-        column = sample.column(name)
-        similar = withheld[_read_first_texts(column)]
-        if sources := [source for source in similar if _has_same_values(sample.column(source), column)]:
-            notes.append(ColumnAnnotationSpec(name, sources=sources))
+    duplicates = find_duplicates(sample, unchanged, sorted(set(sample.column_names).difference(allowed)))
+    notes = [ColumnAnnotationSpec(name, sources=sources) for name, sources in duplicates.items()]
     if not notes:
         return
 
@@ -139,24 +129,6 @@ def _could_identify(column: Any) -> bool:
     distinct = pc.unique(texts)
     is_varied = len(distinct) > min(CATEGORIES_MAX, len(texts) / 2)
     return is_varied and bool(pc.any(pc.match_substring_regex(distinct, r"\pL\pL")).as_py())
-
-
-def _read_first_texts(column: Any) -> tuple[str | None, ...] | None:
-    with suppress(pa.ArrowException):
-        return tuple(column[:10].cast(pa.large_string()).to_pylist())
-    return None
-
-
-def _has_same_values(one: Any, other: Any) -> bool:
-    with suppress(pa.ArrowException):
-        # Most columns already differ in their first rows.
-        for rows in (10, len(one)):
-            texts = one[:rows].cast(pa.large_string())
-            if not texts.equals(other[:rows].cast(pa.large_string())):
-                return False
-            if rows == len(one):
-                return bool(pc.count_distinct(texts).as_py() >= DISTINCT_VALUES_MIN)
-    return False
 
 
 def require_no_nested_fields(schema: Any, permitted: PermittedOutput) -> None:

@@ -32,41 +32,42 @@ _EXTENSION_SHAPE_TYPES: Final[dict[str, ShapeType]] = {
     "arrow.uuid": "text",
     "pandas.period": "time",
 }
+_GOLDEN_RATIO: Final = (1 + 5**0.5) / 2
+"""The fractional parts of its multiples are evenly spread, and never repeat."""
 
 
 class _ColumnSample:
-    """A sample of every n-th non-null value of a column that arrives in batches.
+    """An even sample of the non-null values of a column that arrives in batches.
 
-    The interval n doubles whenever the sample grows too large.
+    Each value gets a rank between 0 and 1 from its position, and is kept while that is below a limit, which halves
+    whenever the sample grows too large. A fixed interval would see only some values of a column that repeats a pattern.
     """
 
     def __init__(self) -> None:
         self.parts: list[Any] = []
-        self._step = 1
+        self._ranks: list[Any] = []
+        self._limit = 1.0
         self._cells = 0
 
     def add(self, cells: Any) -> None:
         non_null = _decode_column(cells).drop_null()
-        first = self._cells
-        self._cells = self._cells + len(non_null)
-        while self._cells > self._step * SHAPE_ROWS:
-            self._step *= 2
-            self._drop_every_other_value()
-        # Taking every value would only copy the column, whose values may be large.
-        if self._step > 1:
-            non_null = non_null.take(np.arange(-first % self._step, len(non_null), self._step))
         self.parts.append(non_null)
-
-    def _drop_every_other_value(self) -> None:
-        before = 0
-        for position, part in enumerate(self.parts):
-            self.parts[position] = part.take(np.arange(before % 2, len(part), 2))
-            before += len(part)
+        self._ranks.append(np.arange(self._cells, self._cells + len(non_null)) * _GOLDEN_RATIO % 1)
+        self._cells += len(non_null)
+        first_changed = len(self.parts) - 1
+        while self._cells * self._limit > SHAPE_ROWS:
+            self._limit /= 2
+            first_changed = 0
+        # Taking every value would only copy the column, whose values may be large.
+        for position in range(first_changed, len(self.parts)) if self._limit < 1 else ():
+            kept = np.flatnonzero(self._ranks[position] < self._limit)
+            self.parts[position] = self.parts[position].take(kept)
+            self._ranks[position] = self._ranks[position][kept]
 
     def concatenate(self) -> Any:
         """Return the sampled values as one Arrow array, raising an error if the batches have no common type."""
         tables = [pa.table({"": part}) for part in self.parts]
-        return pa.concat_tables(tables, promote_options="permissive").column(0)
+        return pa.concat_tables(tables, promote_options="permissive").column(0)[:SHAPE_ROWS]
 
 
 def compute_column_shapes(value: object, names: Collection[str] | None = None) -> list[ColumnShape]:

@@ -107,3 +107,12 @@ def test_column_classified_as_personal_is_withheld():
 def test_repeated_values_are_withheld_if_they_look_personal(name, labels, expected):
     shapes = compute_column_shapes(pd.DataFrame({name: labels * 60}))
     assert propose_column_decisions("shop/orders_export", shapes, ())[name].decision == expected
+
+
+@pytest.mark.parametrize("period", [2, 3, 4, 8])
+def test_sample_of_a_long_column_has_every_value_of_a_repeating_pattern(period):
+    table = pd.DataFrame({"plan": [f"plan {row % period}" for row in range(140_000)]})
+
+    (shape,) = compute_column_shapes(table)
+
+    assert shape.distinct == period

@@ -85,6 +85,18 @@ def test_duplicate_of_withheld_names_is_refused_unless_it_is_plain(shop, is_plai
         assert shop.list_refusal_codes(source="stored.parquet") == ["column_copied"]
 
 
+@pytest.mark.parametrize(
+    "terms", ['keep = ["label"]', 'keep = ["label", "full_name"]\nmask = { full_name = "hidden" }']
+)
+def test_duplicate_is_refused_despite_empty_cells_and_a_few_other_values(shop, terms):
+    shop.start(f"outgoing\n{terms}")
+    names = [f"Ann Lee {number}" for number in range(100)]
+    labels = [*[None] * 30, *[""] * 30, "unknown", *names[61:]]
+    pd.DataFrame({"full_name": names, "label": labels}).to_parquet("stored.parquet")
+
+    assert shop.list_refusal_codes(source="stored.parquet") == ["column_copied"]
+
+
 def test_another_asset_cannot_be_named_for_a_recorded_location(shop):
     shop.start(WITH_CONTACT)
     shop.record(comity.Asset("customers", file="stored.parquet"), ROWS)
