@@ -463,6 +463,7 @@ class PermitEnforcer:
         self._undeclared_exports.require_no_exposure(model, permitted)
         if permitted.export is not None:
             require_private_backups(model)
+        self._source_classes.require_no_live_export(model, permitted)
         require_supported_permit(model, permitted)
         prepare_warehouse(model, permitted, self._self_test)
         require_pii_scan(model, permitted, permitted.columns, self._self_test)

@@ -310,6 +310,7 @@ class RefusalPredictor:
         require_allowed_digest_setting(self._plan, model, permitted)
         self._undeclared.require_no_exposure(model, permitted)
         self._undeclared.require_private_schemas(model, permitted)
+        self._source_classes.require_no_live_export(model, permitted)
         if self._plan.inputs:
             self._inputs.check_parents(model)
         else:

@@ -23,15 +23,16 @@ from comity.protocol.decision_inputs.column_classes import (
 )
 from comity.protocol.serialization.name_escaping import escape_column_name
 from comity.steps.dbt.column_copies import find_node_table, has_key
-from comity.steps.dbt.known_columns import remove_quotes
 from comity.steps.dbt.lost_classes import UndeclaredSourcesError
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.model_tracer import trace_with_tables
+from comity.steps.dbt.own_sources import find_views_of_own_sources, list_live_views, name_table
 from comity.steps.dbt.personal_keys import PersonalKeys, compute_listed_key
 from comity.steps.dbt.plan import DbtPlan
 from comity.steps.enforcement.column_names import find_replaced_columns
 from comity.steps.enforcement.export_checks import build_personal_data_error
 from comity.steps.engines.lost_classes import split_column_keys
+from comity.steps.tables.formats import build_unwritable_error
 
 type ClassesByName = dict[str, list[str]]
 
@@ -76,6 +77,24 @@ class SourceClasses:
         return {
             _name_table(node): key for key, node in self._manifest.nodes.items() if key in self._plan.names
         }
+
+    @cached_property
+    def _views_of_own_sources(self) -> dict[str, list[str]]:
+        return find_views_of_own_sources(self._manifest.flat_graph)
+
+    def require_no_live_export(self, model: DbtModel, permitted: PermittedOutput) -> None:
+        """Refuse an export view that reads a model through a source, and so would show its new rows unchecked."""
+        if permitted.export is None or self._manifest is None or not self._views_of_own_sources:
+            return
+        for view in list_live_views(self._manifest.flat_graph, model.id):
+            for built in self._views_of_own_sources.get(view, ()):
+                name = self._manifest.nodes[built].name
+                problem = (
+                    f"The export is a view, and {self._manifest.nodes[view].name} reads {name} through a source, so"
+                    f" the export would show each new build of {name} without a check."
+                )
+                fix = f"Make the export a table, or read {name} with `ref`. An existing view stays readable until then."
+                raise build_unwritable_error("restriction_not_enforceable", problem, fix)
 
     def find_keys(self, source: str, reader: str) -> dict[str, set[str]]:
         """Return the keys of a source's classified columns by class, except those that a reader's policy has."""
@@ -157,7 +176,7 @@ class SourceClasses:
 
 
 def _name_table(node: Any) -> str:
-    return remove_quotes(node.relation_name or node.unique_id).lower()
+    return name_table(node.relation_name or node.unique_id)
 
 
 def _may_be_column(source: str, table: str, column: str) -> bool:

@@ -120,8 +120,8 @@ def _print_inspection_report(out: Console, report: InspectionReport, options: st
         out.print(
             escape_inline(
                 f"{table['table']} is in an export's schema, has no record, and has classified columns"
-                f" ({format_truncated_list(table['columns'])}). Drop it, or move it to a private schema. If the"
-                " export's readers can't read it, pass `--allow-unrecorded`."
+                f" ({format_truncated_list(table['columns'])}). Rebuild it if it is an export. Otherwise, drop it,"
+                " or move it to a private schema. If the export's readers can't read it, pass `--allow-unrecorded`."
             )
         )
     for entry in report["assets"]:

@@ -19,6 +19,7 @@ SOURCES = (
 )
 MEMBERS = "{{ source('raw', 'members') }}"
 INITIALS = "{{ source('marts', 'initials') }}"
+VIEW = "{{ config(materialized='view') }} "
 TABLE = "{{ config(materialized='table') }} "
 
 
@@ -105,3 +106,31 @@ def test_pandas_model_cannot_rename_a_personal_column_of_a_source(gym, column):
     gym.dbt("build").expect(1, between="success", feed="error")
 
     assert list_personal(gym, "between") == {"area"}
+
+
+def write_initials(shop, area):
+    shop.write(initials=TABLE + f"select id, {area} as area from {{{{ ref('staged') }}}}")
+
+
+@pytest.mark.parametrize("parent", [INITIALS, "{{ ref('between') }}"])
+def test_export_view_cannot_show_a_model_through_a_source(gym, parent):
+    write_initials(gym, "region")
+    gym.dbt("build").expect(0)
+    gym.write(between=f"{VIEW}select * from {INITIALS}", feed=f"{VIEW}select * from {parent}")
+
+    gym.dbt("build", "--select", "between", "feed").expect(1, between="success", feed="error")
+
+    assert not has_feed(gym)
+
+
+def test_export_is_refused_if_a_view_of_a_source_shows_a_class_that_its_record_lacks(gym):
+    write_initials(gym, "region")
+    gym.dbt("build").expect(0)
+    gym.write(between=f"{VIEW}select * from {INITIALS}", feed=select("between", materialized="table"))
+    gym.dbt("build", "--select", "between", "feed").expect(0)
+    write_initials(gym, "reverse(surname)")
+    gym.dbt("build", "--select", "initials").expect(0)
+
+    gym.dbt("build", "--select", "feed").expect(1)
+
+    assert set(gym.query("select area from feed")) == {("north",)}

@@ -72,7 +72,7 @@ def test_column_profiles_have_readable_descriptions():
 
 @pytest.mark.parametrize("kind", [pa.table, convert_to_parquet])
 def test_sample_is_bounded_and_spans_whole_table(kind):
-    (shape,) = compute_column_shapes(kind(pa.table({"sorted": [n // 1_000 for n in range(150_001)]})))
+    (shape,) = compute_column_shapes(kind(pa.table({"sorted": [n // 1_000 for n in range(151_000)]})))
     assert SHAPE_ROWS / 2 <= shape.rows <= SHAPE_ROWS
     assert shape.distinct == 151
 
