@@ -56,7 +56,7 @@ def _list_first_cells(column: Any) -> list[tuple[int, str]]:
             texts = column.take(rows[:count]).cast(pa.large_string())
             distinct = pc.unique(texts)[:_PROBED_ROWS]
             if len(distinct) >= DISTINCT_VALUES_MIN:
-                found = rows[pc.index_in(distinct, value_set=texts).to_numpy()]
+                found: Any = rows[pc.index_in(distinct, value_set=texts).to_numpy()]
                 return list(zip(found.tolist(), distinct.to_pylist(), strict=True))
     return []
 
