@@ -97,6 +97,26 @@ def test_duplicate_is_refused_despite_empty_cells_and_a_few_other_values(shop, t
     assert shop.list_refusal_codes(source="stored.parquet") == ["column_copied"]
 
 
+@pytest.mark.parametrize(
+    "copy", [lambda n: f"REF{n} ", lambda n: f"ref{n}" if n % 3 else f"Firm {n}", lambda n: f"ref{n}.00"]
+)
+def test_reformatted_or_partial_duplicate_is_refused(shop, copy):
+    shop.start('outgoing\nkeep = ["label", "account"]\nmask = { account = "hidden" }')
+    table = {"account": [f"ref{n}" for n in range(60)], "label": list(map(copy, range(60)))}
+    pd.DataFrame(table).to_parquet("stored.parquet")
+
+    assert shop.list_refusal_codes(source="stored.parquet") == ["column_copied"]
+
+
+def test_columns_that_are_mostly_zero_are_not_duplicates(shop):
+    shop.start('outgoing\nkeep = ["claims", "children"]\nmask = { children = "hidden" }')
+    same = [0, 1, 2, *[0] * 200]
+    table = pd.DataFrame({"claims": [*same, 1, 2], "children": [*same, 0, 1]})
+    table.astype(str).to_parquet("stored.parquet")
+
+    shop.export(source="stored.parquet")
+
+
 def test_another_asset_cannot_be_named_for_a_recorded_location(shop):
     shop.start(WITH_CONTACT)
     shop.record(comity.Asset("customers", file="stored.parquet"), ROWS)
