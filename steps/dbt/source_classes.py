@@ -22,7 +22,7 @@ from comity.protocol.decision_inputs.column_classes import (
     filter_listed_columns,
 )
 from comity.protocol.serialization.name_escaping import escape_column_name
-from comity.steps.dbt.column_copies import find_node_table, has_key
+from comity.steps.dbt.column_copies import find_node_table, has_key, list_declared_keys
 from comity.steps.dbt.lost_classes import UndeclaredSourcesError
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.model_tracer import trace_with_tables
@@ -59,16 +59,13 @@ class SourceClasses:
 
     @cached_property
     def _staged_keys(self) -> dict[str, set[str]]:
-        """For each table, the personal keys of the models that read nothing else."""
+        """For each source, the personal keys of the models that read nothing else."""
         keys = defaultdict[str, set[str]](set)
-        for reader, own in self._policy_keys.by_node.items():
-            inputs = (
-                list_direct_inputs(self._manifest.flat_graph, reader)
-                if reader in self._manifest.nodes
-                else []
-            )
-            if len(inputs) == 1:
-                keys[inputs[0]] |= own
+        for reader in self._plan.names.keys() & self._manifest.nodes.keys():
+            inputs = list_direct_inputs(self._manifest.flat_graph, reader)
+            if len(inputs) == 1 and inputs[0] in self._manifest.sources:
+                keys[inputs[0]].update(self._policy_keys.by_node.get(reader, ()))
+                keys[inputs[0]] |= list_declared_keys(self._manifest, reader)
         return keys
 
     @cached_property

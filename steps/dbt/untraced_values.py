@@ -237,6 +237,31 @@ class UntracedValues:
             hint = " If the copy is a mistake, correct that code and rebuild its model instead."
             raise CopyError(build_personal_data_error(reasons, permitted, hint).cause)
 
+    def _read_permit_keys(self, key: str) -> set[str] | None:
+        """Return the personal keys of a selected model and of its inputs, or `None` if its permit doesn't show them."""
+        permitted = self._plan.predicted.get(key) or self._plan.models.get(key)
+        if permitted is None or permitted.columns:
+            return None
+        entries = (entry for entry in permitted.classed if entry.column_class == PERSONAL)
+        return split_column_keys("".join(entry.read + entry.made for entry in entries))
+
+    def _find_table_keys(self, key: str, upstream: set[str]) -> set[str] | None:
+        """Return one table's personal keys if the permits show them, because a name may be personal only elsewhere."""
+        if key in self._untraced.inputs or key in self._marked:
+            return None
+        if key not in self._manifest.sources:
+            return self._read_permit_keys(key) if key in upstream else None
+        # Each reader inherits all of a source's classes.
+        readers = (
+            each
+            for each in upstream
+            if each in self._manifest.nodes and key in self._manifest.nodes[each].depends_on_nodes
+        )
+        known = [keys for keys in map(self._read_permit_keys, readers) if keys is not None]
+        if not known:
+            return None
+        return known[0].intersection(*known) | split_column_keys(self._plan.relations.personal_keys)
+
     def _iter_input_columns(self, model: DbtModel, readable: set[str]) -> Iterator[InputColumn]:
         """Yield the personal columns that untraced code can read, and the columns that could explain a match."""
         untraced = self._untraced
@@ -257,7 +282,8 @@ class UntracedValues:
             is_concurrent = key not in upstream and (key in self._plan.models or key in self._plan.predicted)
             if is_concurrent and model.find_table_columns(table) is None:
                 continue
-            own_keys = keys | list_declared_keys(self._manifest, key)
+            own_keys = self._find_table_keys(key, upstream)
+            own_keys = (keys if own_keys is None else own_keys) | list_declared_keys(self._manifest, key)
             renamed = {new for old, new in untraced.renamed.get(key, ()) if has_key(old, own_keys)}
             elsewhere = self._source_classes.find_keys(key, model.id).get(PERSONAL, set[str]())
             for name in model.engine.get_column_types(table):

@@ -65,6 +65,14 @@ def test_reader_of_a_source_inherits_the_classes_that_other_models_give_its_colu
     assert not has_feed(gym)
 
 
+def test_class_in_the_meta_of_a_staging_model_applies_to_its_source(gym):
+    column = "{name: region, config: {meta: {comity: {data_class: personal}}}}"
+    (gym.folder / "models/staged.yml").write_text(f"models: [{{name: staged, columns: [{column}]}}]")
+    gym.write(feed=TABLE + f"select id, region as area from {MEMBERS}")
+
+    gym.dbt("build").expect(1, feed="error")
+
+
 def test_other_columns_and_other_sources_stay_unclassified(gym):
     gym.dbt("build").expect(0)
     tables = f"{MEMBERS} m join {{{{ source('raw', 'clubs') }}}} c using (id) join {INITIALS} i using (id)"
@@ -134,3 +142,17 @@ def test_export_is_refused_if_a_view_of_a_source_shows_a_class_that_its_record_l
     gym.dbt("build", "--select", "feed").expect(1)
 
     assert set(gym.query("select area from feed")) == {("north",)}
+
+
+def test_name_that_is_personal_in_one_input_of_a_python_model_is_harmless_in_another(gym):
+    gym.query(
+        "create or replace table raw.members as select *, 'Zone' || md5((id + 99)::text) as area from raw.members"
+    )
+    (gym.folder / "models/between.py").write_text(
+        "def model(dbt, session):\n    dbt.ref('initials')\n    return dbt.ref('zones').select('id, area as zone')\n"
+    )
+    gym.write(zones=TABLE + "select id, area from {{ ref('staged') }}")
+
+    gym.dbt("build").expect(0)
+
+    assert "zone" not in gym.node.bridge.find_column_classes(ColumnClassesRequest("between", [])).classes
