@@ -162,7 +162,7 @@ SENTENCES = {"advice", "deed", "how", "meaning", "message"}
 """Fields for people. Their words may change."""
 SENTENCE_PATHS = re.compile(
     r"(\.tolerance|\.rules\[\]\.(needs|obliges)\[\]|\.codes\.\w+\[\]\.who|\.evidence\[\]\.lines\[\]\.text"
-    r"|\.targets\[\]\.restrictions|\.observations\[\]\.command)$"
+    r"|\.targets\[\]\.(restrictions|adopted)|\.observations\[\]\.command)$"
 )
 """Human-readable strings whose keys hold machine-readable values elsewhere. Only their wording may change."""
 FULLER = {"refused", "reworded", "notes"}
