@@ -112,7 +112,8 @@ def require_no_duplicate_of_withheld(
     # The policy may not classify a column with an ambiguous name, such as `full_name`.
     exempt = permitted.export.unsearched if permitted.export else ()
     for note in notes:
-        if not filter_listed_columns([note.name], exempt) and _could_identify(sample.column(note.name)):
+        columns = map(sample.column, (note.name, note.sources[0]))
+        if not filter_listed_columns([note.name], exempt) and any(map(_could_identify, columns)):
             text = (
                 f"Column {note.name!r} has the same values as {note.sources[0]!r}, which the permit withholds. Remove"
                 f" {note.name!r} from `keep`, or list it under `plain` if it may be sent."

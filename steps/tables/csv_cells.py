@@ -38,7 +38,7 @@ import numpy as np
 
 from comity.steps.tables import duckdb_types
 from comity.steps.tables.formats import FileFormatError, build_unwritable_error
-from comity.steps.tables.local_time import convert_to_local_time
+from comity.steps.tables.local_time import TICKS_PER_SECOND, convert_to_local_time
 from comity.steps.tables.pandas_types import (
     STRING_TYPES,
     convert_to_pandas,
@@ -102,7 +102,6 @@ _NAN_STRINGS: Final = ["NaN", "nan"]
 """How programs that distinguish NaN from a missing value write NaN."""
 SINGLE_COLUMN_NULL: Final = "NA"
 """How a missing value is written in a single-column table, where an empty line wouldn't be read as a row."""
-_PER_SECOND: Final = {"s": 1, "ms": 10**3, "us": 10**6}
 _DAYS_MAX: Final = 11_000_000
 """The distance from 1970 up to which dates are written. Arrow can't format years beyond 32767."""
 _ISO_DATETIME: Final = r"^(\d{4}-\d\d-\d\d($|[T ]\d\d:\d\d)|\d\d:\d\d:\d\d)"
@@ -651,7 +650,7 @@ def format_dates(column: Any) -> Any:
     if pa.types.is_date(kind) or kind.unit != "ns":
         for limit in pc.min_max(column).values():
             is_days = pa.types.is_date32(kind)
-            per_day = 1 if is_days else 86_400 * _PER_SECOND[getattr(kind, "unit", "ms")]
+            per_day = 1 if is_days else 86_400 * TICKS_PER_SECOND[getattr(kind, "unit", "ms")]
             if abs(limit.value or 0) > _DAYS_MAX * per_day:
                 raise OverflowError
     if not getattr(kind, "tz", None):

@@ -17,7 +17,7 @@ _CALENDAR_CYCLE_S: Final = 146_097 * 86_400
 """400 years, after which dates fall on the same weekdays again."""
 _STEP_S: Final = 900
 """The zones' rules change an offset only at multiples of a quarter of an hour."""
-_PER_SECOND: Final = {"s": 1, "ms": 10**3, "us": 10**6, "ns": 10**9}
+TICKS_PER_SECOND: Final = {"s": 1, "ms": 10**3, "us": 10**6, "ns": 10**9}
 
 
 def convert_to_local_time(column: Any) -> Any:
@@ -25,7 +25,7 @@ def convert_to_local_time(column: Any) -> Any:
     kind = column.type
     local = pc.local_timestamp(column)
     ticks = column.cast(pa.int64())
-    per_second = _PER_SECOND[kind.unit]
+    per_second = TICKS_PER_SECOND[kind.unit]
     has_fixed_offset = kind.tz.startswith(("+", "-"))
     if has_fixed_offset or (pc.max(ticks).as_py() or 0) < _TRANSITIONS_END_S * per_second:
         return local

@@ -108,6 +108,28 @@ def test_reformatted_or_partial_duplicate_is_refused(shop, copy):
     assert shop.list_refusal_codes(source="stored.parquet") == ["column_copied"]
 
 
+@pytest.mark.parametrize(
+    "terms", ['keep = ["label"]', 'keep = ["label", "full_name"]\nmask = { full_name = "hidden" }']
+)
+def test_names_are_refused_in_a_column_that_mostly_has_other_values(shop, terms):
+    shop.start(f"outgoing\n{terms}")
+    names = [f"Ann Lee {number}" for number in range(3000)]
+    labels = [name if number % 200 == 199 else "Acme" for number, name in enumerate(names)]
+    pd.DataFrame({"full_name": names, "label": labels}).to_parquet("stored.parquet")
+    assert shop.list_refusal_codes(source="stored.parquet") == ["column_copied"]
+
+    pd.DataFrame({"full_name": names[::-1], "label": labels}).to_parquet("stored.parquet")
+    shop.export(source="stored.parquet")
+
+
+def test_duplicate_of_masked_bytes_is_refused(shop):
+    shop.start('outgoing\nkeep = ["label", "token"]\npseudonymize = ["token"]')
+    tokens = [bytes([255, number]) for number in range(20)]
+    pd.DataFrame({"token": tokens, "label": tokens}).to_parquet("stored.parquet")
+
+    assert shop.list_refusal_codes(source="stored.parquet") == ["column_copied"]
+
+
 def test_columns_that_are_mostly_zero_are_not_duplicates(shop):
     shop.start('outgoing\nkeep = ["claims", "children"]\nmask = { children = "hidden" }')
     same = [0, 1, 2, *[0] * 200]
