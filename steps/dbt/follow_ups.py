@@ -21,7 +21,7 @@ from comity.node.client import (
     StepRequest,
     StepResponse,
 )
-from comity.node.client.column_schemas import SUPERSEDED
+from comity.node.client.column_schemas import SUPERSEDED, ColumnClassesResponse
 from comity.node.client.permit_values import PermitValues
 from comity.node.client.problems import format_truncated_list
 from comity.node.client.relation_schemas import UntracedBuild
@@ -81,8 +81,8 @@ class FollowUpResponse:
     models: dict[str, PermittedOutput] = field(default_factory=dict[str, PermittedOutput])
     stopped: dict[str, CodedReason] = field(default_factory=dict[str, CodedReason])
     values: PermitValues | None = None
-    classes: dict[str, list[str]] | None = None
-    """The classes by column that were requested with `classes_of`, or `None` if the node didn't provide them."""
+    classes: ColumnClassesResponse | None = None
+    """The node's answer to `classes_of`, or `None` if it gave none."""
 
 
 def request_follow_up(

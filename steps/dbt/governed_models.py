@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from comity.libraries.sql_tracing.dbt_manifest import find_dbt_ancestors
 from comity.node.client import CodedReason, ColumnAnnotationSpec, PermittedOutput
+from comity.node.client.column_schemas import ColumnClassesResponse
 from comity.node.client.export_schemas import ReturnedColumns
 from comity.node.client.permit_values import PermitValues
 from comity.node.client.problems import format_truncated_list
@@ -73,9 +74,10 @@ from comity.steps.dbt.restricting import (
 )
 from comity.steps.dbt.scans import describe_content, measure_model, plan_scans, require_pii_scan
 from comity.steps.dbt.self_test import SelfTest
-from comity.steps.dbt.source_classes import SourceClasses
+from comity.steps.dbt.source_classes import HiddenDependencyError, SourceClasses
 from comity.steps.dbt.source_files import SourceFileCheck
 from comity.steps.dbt.stored_failures import find_failure_tables
+from comity.steps.dbt.table_changes import drop_relation
 from comity.steps.dbt.undeclared_exports import UndeclaredExports
 from comity.steps.dbt.unrecorded_rows import (
     check_unrecorded_rows,
@@ -164,7 +166,7 @@ class PermitEnforcer:
         self._rules = RelationRules(plan.relations, plan.defined_assets)
         self._source_classes = SourceClasses(plan)
         self._untraced = UntracedValues(plan)
-        self._exposed = ExposedViews(plan, None, self._untraced, self._self_test)
+        self._exposed = ExposedViews(plan, None, self._untraced, self._source_classes, self._self_test)
         self._graph: Mapping[str, Any] = {}
         self._undeclared_exports = UndeclaredExports(plan)
         self._manifest: Any = None
@@ -190,7 +192,9 @@ class PermitEnforcer:
         self._inputs = InputVersions(self._plan, manifest)
         self._source_classes = SourceClasses(self._plan, manifest, self._fetch_classes)
         self._untraced = UntracedValues(self._plan, manifest, self._source_classes)
-        self._exposed = ExposedViews(self._plan, manifest, self._untraced, self._self_test)
+        self._exposed = ExposedViews(
+            self._plan, manifest, self._untraced, self._source_classes, self._self_test
+        )
         self._undeclared_exports = UndeclaredExports(self._plan, manifest)
         self._plan.stopped.update(find_unapproved_variables(self._plan, manifest))
         self._plan.stopped.update(find_mistyped_classes(self._plan, manifest))
@@ -198,7 +202,7 @@ class PermitEnforcer:
             if model in self._states:
                 self._states[model].failure_tables[:] = tables
 
-    def _fetch_classes(self, model: str) -> dict[str, list[str]]:
+    def _fetch_classes(self, model: str) -> ColumnClassesResponse:
         request = FollowUpRequest(self._plan.revision, {}, classes_of=model)
         response = self._follow_up(request) if self._follow_up is not None else None
         if response is None or response.classes is None:
@@ -392,6 +396,9 @@ class PermitEnforcer:
             if model.has_run_pre_hooks:
                 notes.append(_PRE_HOOKS_NOTE)
             notes.append(self._untraced.drop_exposed_view(model, exc.cause))
+            # The view would go on showing each new build of that table.
+            if isinstance(exc, HiddenDependencyError) and getattr(model.get_relation(), "type", "") == "view":
+                notes.append(drop_relation(model, is_view=True))
             raise self._record_refusal(model, exc.cause, *notes) from exc
         if not state.has_started:
             state.revision = revision
@@ -463,7 +470,7 @@ class PermitEnforcer:
         self._undeclared_exports.require_no_exposure(model, permitted)
         if permitted.export is not None:
             require_private_backups(model)
-        self._source_classes.require_no_live_export(model, permitted)
+        self._source_classes.require_no_hidden_dependency(model, permitted)
         require_supported_permit(model, permitted)
         prepare_warehouse(model, permitted, self._self_test)
         require_pii_scan(model, permitted, permitted.columns, self._self_test)
@@ -505,7 +512,7 @@ class PermitEnforcer:
         permitted = withhold_derived_columns(model, permitted, self._tracer)
         if is_unrestricted(permitted):
             # The built columns are checked, but a failed lookup must come before the table is replaced.
-            self._source_classes.find_classified_columns(model)
+            self._source_classes.find_classified_sources(model)
         else:
             self._source_classes.require_declared(model, permitted)
         require_classified_older_rows(model, permitted, self._collect_withheld_upstream_columns(model))

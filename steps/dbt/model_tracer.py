@@ -29,8 +29,9 @@ from comity.libraries.sql_tracing.sources import trace_column_sources
 from comity.node.client import ColumnAnnotationSpec
 from comity.node.client.model_lineage import ModelLineage
 from comity.protocol.serialization.identifiers import sha256
-from comity.steps.dbt.known_columns import KnownColumns, remove_quotes
+from comity.steps.dbt.known_columns import KnownColumns
 from comity.steps.dbt.model import DbtModel
+from comity.steps.dbt.own_sources import name_table
 from comity.steps.dbt.plan import DbtPlan, ModelResultsFile
 from comity.steps.engines.lost_classes import compute_matching_hex_keys, split_column_keys
 
@@ -48,7 +49,7 @@ class _TableColumns:
         return None in self.columns.values()
 
     def look_up(self, _: tuple[str, ...], table: str) -> list[str] | None:
-        if (key := remove_quotes(table).lower()) not in self.columns:
+        if (key := name_table(table)) not in self.columns:
             # A pre-hook may have changed the table.
             known = None if self._model.has_pre_hooks else self._known.find(table)
             self.columns[key] = known or self._model.find_table_columns(table)
@@ -88,7 +89,7 @@ class ModelTracer:
         self._tables: dict[str, Any] = {}
         for node in (*manifest.sources.values(), *manifest.nodes.values()) if manifest else ():
             if name := getattr(node, "relation_name", None):
-                self._tables[remove_quotes(name).lower()] = node
+                self._tables[name_table(name)] = node
 
     def trace_exactly(self, model: DbtModel) -> ModelLineage:
         """Trace a query that the database can describe, with the names that it gives to the result's columns."""

@@ -205,7 +205,7 @@ class RefusalPredictor:
         self._source_classes = SourceClasses(plan, manifest)
         self._untraced = UntracedValues(plan, manifest, self._source_classes)
         self._tracer = ModelTracer(plan, manifest)
-        self._exposed = ExposedViews(plan, manifest, self._untraced, self._self_test)
+        self._exposed = ExposedViews(plan, manifest, self._untraced, self._source_classes, self._self_test)
         if manifest is not None and plan.predicted:
             # No error may fail a build in audit mode.
             with suppress(Exception):
@@ -293,7 +293,7 @@ class RefusalPredictor:
     def _find_source_classes(self, model: DbtModel, permitted: PermittedOutput) -> list[ColumnAnnotationSpec]:
         """Return the classes that a built model gets from its sources, or raise `UnwritableError` for an export."""
         try:
-            if self._source_classes.find_classified_columns(model):
+            if self._source_classes.find_classified_sources(model):
                 self._source_classes.require_declared(
                     model, permitted, model.find_table_columns(model.stored_rows) or []
                 )
@@ -310,7 +310,7 @@ class RefusalPredictor:
         require_allowed_digest_setting(self._plan, model, permitted)
         self._undeclared.require_no_exposure(model, permitted)
         self._undeclared.require_private_schemas(model, permitted)
-        self._source_classes.require_no_live_export(model, permitted)
+        self._source_classes.require_no_hidden_dependency(model, permitted)
         if self._plan.inputs:
             self._inputs.check_parents(model)
         else:

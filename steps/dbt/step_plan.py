@@ -226,10 +226,8 @@ class StepPlan:
         """Request a follow-up decision if dbt has traced new sources, and return the terms that dbt lacks."""
         if request.classes_of:
             with suppress(NodeError):
-                form = ColumnClassesRequest(self.plan.names[request.classes_of], [])
-                return FollowUpResponse(
-                    request.revision, classes=step.client.find_column_classes(form).classes
-                )
+                form = ColumnClassesRequest(self.plan.names[request.classes_of], [], with_obligations=True)
+                return FollowUpResponse(request.revision, classes=step.client.find_column_classes(form))
             return FollowUpResponse(request.revision)
         with self.lock:
             failed = self._request_decision(step, log, request.traced) if request.traced else {}

@@ -3,6 +3,8 @@
 import pytest
 
 from comity.node.client.column_schemas import ColumnClassesRequest
+from comity.steps.dbt.personal_keys import compute_listed_key
+from comity.steps.dbt.source_classes import ClassifiedSource
 from dbt_shop import select
 from study_coalitions import build_policy_toml
 
@@ -13,6 +15,7 @@ ENTRIES = {
     "*/staged": 'internal\ncolumn_classes = { personal = ["street"] }',
     "*/*": "internal",
 }
+CLASSES = '[column_classes]\npersonal = ["surname", "born"]\n'
 SOURCES = (
     "sources: [{name: raw, tables: [{name: members}, {name: clubs}]},"
     " {name: marts, schema: main, tables: [{name: initials}]}]"
@@ -25,7 +28,7 @@ TABLE = "{{ config(materialized='table') }} "
 
 @pytest.fixture
 def gym(shop):
-    shop.start(policy=build_policy_toml(ENTRIES, more='[column_classes]\npersonal = ["surname", "born"]\n'))
+    shop.start(policy=build_policy_toml(ENTRIES, more=CLASSES))
     (shop.folder / "models/repeat_buyers.sql").unlink()
     (shop.folder / "models/schema.yml").write_text(SOURCES)
     shop.query("create schema raw")
@@ -75,31 +78,46 @@ def test_class_in_the_meta_of_a_staging_model_applies_to_its_source(gym):
 
 def test_other_columns_and_other_sources_stay_unclassified(gym):
     gym.dbt("build").expect(0)
-    tables = f"{MEMBERS} m join {{{{ source('raw', 'clubs') }}}} c using (id) join {INITIALS} i using (id)"
-    gym.write(feed=TABLE + f"select id, c.street || i.region as area, m.street from {tables}")
+    tables = f"{MEMBERS} m join {{{{ source('raw', 'clubs') }}}} c using (id)"
+    gym.write(
+        feed=TABLE + f"select id, c.street || m.region as area, m.street from {tables}",
+        between=f"select c.street || i.region as area from {tables} join {INITIALS} i using (id)",
+    )
 
-    gym.dbt("build", "--select", "feed").expect(0)
+    gym.dbt("build", "--select", "feed", "between").expect(0)
 
+    assert not list_personal(gym, "between")
     assert set(gym.query("select area from feed")) == {("Main Streetnorth",)}
 
 
 def test_classes_of_a_model_in_the_same_dagster_step_reach_its_source(gym):
     gym.dbt("build").expect(0)
-    gym.write(feed=TABLE + f"select id, area from {INITIALS}")
+    gym.write(
+        between=TABLE + f"select id, area from {INITIALS}", feed=select("between", materialized="table")
+    )
 
     assert not gym.build("dagster")
 
+    assert list_personal(gym, "between") == {"area"}
     assert not has_feed(gym)
 
 
-def test_audit_mode_predicts_the_refusal(gym):
-    gym.write(feed=TABLE + f"select id, street as area from {MEMBERS}")
+@pytest.mark.parametrize(
+    ("columns", "code"),
+    [
+        (f"street as area from {MEMBERS}", "personal_kept"),
+        (f"region as area from {INITIALS}", "restriction_not_enforceable"),
+    ],
+)
+def test_audit_mode_predicts_the_refusal(gym, columns, code):
+    gym.dbt("build").expect(0)
+    gym.write(feed=f"{TABLE}select id, {columns}")
     gym.node.comity("audit-mode", "start", "*/**")
 
-    gym.dbt("build").expect(0)
+    gym.dbt("build", "--threads", "1").expect(0)
 
     observations = gym.node.comity("audit-mode", "report")["observations"]
-    assert [each["code"] for each in observations if each["outcome"] == "refuse"] == ["personal_kept"]
+    assert [each["code"] for each in observations if each["outcome"] == "refuse"] == [code]
 
 
 @pytest.mark.parametrize("column", ["born", "street"])
@@ -121,27 +139,63 @@ def write_initials(shop, area):
 
 
 @pytest.mark.parametrize("parent", [INITIALS, "{{ ref('between') }}"])
-def test_export_view_cannot_show_a_model_through_a_source(gym, parent):
+@pytest.mark.parametrize("config", [VIEW, TABLE])
+def test_export_cannot_read_a_model_through_a_source_and_loses_its_view(gym, parent, config):
     write_initials(gym, "region")
+    gym.write(feed=config + "select id, area from {{ ref('initials') }}")
     gym.dbt("build").expect(0)
-    gym.write(between=f"{VIEW}select * from {INITIALS}", feed=f"{VIEW}select * from {parent}")
+    gym.write(between=f"{config}select * from {INITIALS}", feed=f"{config}select * from {parent}")
 
     gym.dbt("build", "--select", "between", "feed").expect(1, between="success", feed="error")
 
-    assert not has_feed(gym)
+    assert has_feed(gym) == (config == TABLE)
 
 
-def test_export_is_refused_if_a_view_of_a_source_shows_a_class_that_its_record_lacks(gym):
+def test_model_behind_an_unselected_export_view_cannot_start_to_read_through_a_source(gym):
+    write_initials(gym, "region")
+    gym.write(
+        between=VIEW + "select * from {{ ref('initials') }}", feed=select("between", materialized="view")
+    )
+    gym.dbt("build").expect(0)
+    gym.write(between=f"{VIEW}select * from {INITIALS}")
+
+    gym.dbt("build", "--select", "between").expect(1, between="error")
+
+
+@pytest.mark.parametrize("selection", [["feed"], ["feed", "zones"]])
+@pytest.mark.parametrize(("rule", "status"), [("", 0), ('without_flagged = ["left_us"]', 1)])
+def test_export_can_read_a_seed_through_a_source_only_if_it_has_no_filter(gym, selection, rule, status):
+    (gym.folder / "seeds/zones.csv").write_text("id,area,left_us\n1,north,false\n2,south,true\n")
+    (gym.folder / "models/schema.yml").write_text(SOURCES.replace("{name: initials}", "{name: zones}"))
+    gym.dbt("build").expect(0)
+    gym.harness.change_policy(
+        "home", [gym.node], build_policy_toml({"*/zones": f"internal\n{rule}", **ENTRIES}, more=CLASSES)
+    )
+    gym.write(feed=TABLE + "select id, area from {{ source('marts', 'zones') }}")
+
+    gym.dbt("build", "--threads", "1", "--select", *selection).expect(status)
+
+    assert has_feed(gym) == (status == 0)
+
+
+def test_reader_of_a_view_of_a_source_gets_a_class_that_the_views_record_lacks(gym):
     write_initials(gym, "region")
     gym.dbt("build").expect(0)
-    gym.write(between=f"{VIEW}select * from {INITIALS}", feed=select("between", materialized="table"))
-    gym.dbt("build", "--select", "between", "feed").expect(0)
+    gym.write(between=f"{VIEW}select * from {INITIALS}", reader=select("between", materialized="table"))
+    gym.dbt("build", "--select", "between", "reader").expect(0)
     write_initials(gym, "reverse(surname)")
     gym.dbt("build", "--select", "initials").expect(0)
 
-    gym.dbt("build", "--select", "feed").expect(1)
+    gym.dbt("build", "--select", "reader").expect(0)
 
-    assert set(gym.query("select area from feed")) == {("north",)}
+    assert "area" in list_personal(gym, "reader")
+
+
+@pytest.mark.parametrize(("traced", "is_personal"), [("street", True), ("*", True), ("region", False)])
+def test_source_whose_columns_cannot_be_listed_keeps_its_classes(traced, is_personal):
+    source = ClassifiedSource("raw.members", {"personal": {compute_listed_key("street")}}, None)
+
+    assert ("personal" in source.find_classes(traced)) == is_personal
 
 
 def test_name_that_is_personal_in_one_input_of_a_python_model_is_harmless_in_another(gym):
