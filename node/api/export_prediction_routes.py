@@ -12,6 +12,7 @@ from comity.node.api.scope_targets import AssetAccess
 from comity.node.client.row_contract import RowCheckRequest, RowCheckResponse
 from comity.node.client.step_schemas import StepRequest, StepResponse
 from comity.node.derived_state.assets import resolve_asset_id
+from comity.node.intents.drafting.coalition_drafts import is_step_in_audit_mode
 from comity.node.intents.execution.export_predictions import predict_export
 from comity.node.intents.execution.row_contract import require_row_contract
 from comity.protocol.serialization.identifiers import PRODUCTION
@@ -27,7 +28,14 @@ async def predict_export_decision(at: NodeContextParam, body: StepRequest) -> Re
 
     def predict() -> StepResponse:
         defaults = step_requests.get_step_defaults(at.core, at.dependencies.config, at.workload_name)
-        return predict_export(at.core, at.dependencies.home, body, defaults, reachable)
+        is_audit_mode = is_step_in_audit_mode(at.core, body)
+        warnings, causes = at.project_rules.check_step(at.core, body, is_audit_mode=is_audit_mode)
+        if causes and not is_audit_mode:
+            return StepResponse("", "refuse", causes=causes)
+        response = predict_export(
+            at.core, at.dependencies.home, replace(body, policies=[]), defaults, reachable
+        )
+        return replace(response, warnings=warnings)
 
     return await at.call_and_respond(predict)
 

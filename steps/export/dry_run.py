@@ -32,6 +32,7 @@ from comity.steps.export.staging import ExportLocation
 from comity.steps.lifecycle import permit_requests
 from comity.steps.lifecycle.errors import StepDeferred, StepRefused
 from comity.steps.lifecycle.step_lifecycle import StepLifecycle
+from comity.steps.node_access.node_location import read_project_policies
 from comity.steps.tables.batches import to_batches
 from comity.steps.tables.csv_header import ExpectedColumns
 from comity.steps.tables.subjects import collect_subjects
@@ -57,8 +58,9 @@ class DryRun(Export):
                 self._asset, folder, self._content.file_format, self._expectations, self._layout
             )
             request, _, _ = self._build_request(self._source, inputs, output, route)
-            response = self._predict(request)
-            lifecycle = StepLifecycle(self.client, request, response, project=find_export_project(self._node))
+            project = find_export_project(self._node)
+            response = self._predict(replace(request, policies=read_project_policies(project)))
+            lifecycle = StepLifecycle(self.client, request, response, project=project)
             output.require_writable(lifecycle)
             permitted, unapplied = _supply_values(lifecycle.require_permitted_output(name, ""), lists)
 
@@ -118,6 +120,8 @@ class DryRun(Export):
             response = predict_export(self.client, request)
         except NodeError as exc:
             raise permit_requests.build_submission_error(request.step, exc) from exc
+        for warning in response.warnings:
+            self.client.warn(warning)
         if response.outcome in permit_requests.RUNNABLE_OUTCOMES:
             return response
         reasons = permit_requests.format_reasons(response.needs or response.causes)

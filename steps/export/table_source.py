@@ -64,7 +64,13 @@ class TableSource(Source):
         snapshot: SharedSnapshot | None = None,
     ) -> None:
         self._snapshot = snapshot
-        self._table = Table(table, "unused")
+        try:
+            self._table = Table(table, "unused")
+        except ConfigError:
+            raise ConfigError(
+                f"Invalid table name {table!r:.80}. Write it as in SQL, such as analytics.customers. To export a"
+                " query, create a view for it."
+            ) from None
         self._url = location
         self._is_list = is_list
         source_refusal = None if allows_hidden_rows else _PARTIAL_SOURCE

@@ -155,6 +155,7 @@ def test_filter_that_misses_an_export_with_its_own_entry_must_be_accepted(shop):
     broad = 'pattern = "*/exports/**"\n'
     write_project_policy(policy.replace(broad, f'{broad}without_flagged = ["region"]\n'))
     assert shop.list_refusal_codes() == ["rules_not_published"]
+    assert shop.list_refusal_codes("--dry-run") == ["rules_not_published"]
 
     assert "--accept-loss" in shop.node.run_for_output("policy", "publish", "--yes", status=2)
     shop.node.comity("policy", "publish", "--accept-loss")
