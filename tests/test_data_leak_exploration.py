@@ -121,6 +121,7 @@ PROJECT_EPISODES = {
     "wildcard_audit_mode": "runner=dagster",
     "new_model": "runner=dbt",
     "unrecorded_copy": "runner=dbt",
+    "source_copy": "runner=dbt",
 }
 FIXED_SEEDS = range(20, 24)
 

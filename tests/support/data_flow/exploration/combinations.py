@@ -64,7 +64,7 @@ LIST_MISTAKES = (
 ENDING_MISTAKES = ("ended_recipient", "removed_recipient")
 RECIPIENT_MISTAKES = ("swapped_destination", "shared_purpose", *ENDING_MISTAKES)
 FEED_COMMANDS = ("all", "recipient", "to")
-COPYING_MISTAKES = ("python_model_copy", "hook_copy", "unrecorded_copy")
+COPYING_MISTAKES = ("python_model_copy", "hook_copy", "unrecorded_copy", "source_copy")
 PROJECT_MISTAKES = (
     "renamed_export",
     "reviewed_rename",
@@ -237,7 +237,7 @@ EXCLUSIONS = (
     ("mistake", ("exported_view",), "runner", ("export",)),
     ("mistake", ("exported_view",), "source", ("governed",)),
     ("mistake", ("new_model", *COPYING_MISTAKES), "runner", ("dbt",)),
-    ("mistake", ("unrecorded_copy",), "source", ("governed",)),
+    ("mistake", ("unrecorded_copy", "source_copy"), "source", ("governed",)),
 )
 
 

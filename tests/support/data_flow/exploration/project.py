@@ -191,7 +191,13 @@ class Project:
         files = DBT_FILES | {f"models/{name}.sql": model for name in (self.name, *self.other_models)}
         if self.combination.mistake == "unrecorded_copy":
             files["models/customers.sql"] = INCREMENTAL_MODEL.replace("PLAN", self.plan_source)
-        if self.copying_code:
+        if self.copying_code == "source_copy":
+            files["models/sources.yml"] = files["models/sources.yml"].replace("}]}", "}, {name: customers}]}")
+            files["models/customers.sql"] = files["models/customers.sql"].replace(
+                "*", "* replace (last_name as plan)"
+            )
+            files[f"models/{self.name}.sql"] = model.replace(source, "source('main', 'customers')")
+        elif self.copying_code:
             self._add_copying_code(files, kind)
         return files
 

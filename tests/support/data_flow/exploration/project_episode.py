@@ -221,6 +221,9 @@ class ProjectEpisode:
     def make_hook_copy(self) -> None:
         self.project.copying_code = "hook_copy"
 
+    def make_source_copy(self) -> None:
+        self.project.copying_code = "source_copy"
+
     def make_unrecorded_copy(self) -> None:
         """Leave copied names in an incremental model. The next batch replaces them in the source."""
         self.project.plan_source = "last_name"
