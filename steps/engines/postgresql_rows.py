@@ -128,7 +128,7 @@ def open_postgresql_reader(
     schema = empty.schema.with_metadata({TYPE_MARKERS_KEY: json.dumps(markers)} if markers else {})
     schema = with_stable_types(schema, _list_stable_types(columns, plans))
     for position, column in enumerate(columns):
-        if column.type_name == "numeric" and schema.types[position] == pa.string():
+        if column.type_name == "numeric" and schema.field(position).type == pa.string():
             schema = schema.set(position, schema.field(position).with_metadata(NUMBERS_AS_TEXT))
     fields = [_build_field_sql(column, plan) for column, plan in zip(columns, plans, strict=True)]
     records = iter_record_batches(fetch_binary, build_records_sql(fields, rows), encoding)

@@ -15,8 +15,9 @@ def list_column_kinds(schema: Any, layout: FileLayout, numbers: Collection[str])
     """Return the kind of each column whose format depends on its type. `numbers` is as for `LayoutWriter`."""
     if not layout.list_formatted_kinds():
         return {}
+    names = set(schema.names)
     with_own_format = {
-        find_layout_source(entry, schema.names)
+        find_layout_source(entry, names)
         for entry in layout.columns
         if entry.date_format or entry.decimal_places is not None
     }

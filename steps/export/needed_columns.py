@@ -68,7 +68,8 @@ def open_source_rows(source: Source, permitted: PermittedOutput, *, is_recorded:
     else:
         fitting_rows = _BATCH_BYTES * selected.num_rows // max(measure_table_bytes(selected), 1)
         reader = columns.read(positions, min(max(fitting_rows, 1), BATCH_ROWS))
-    omitted = [name for name in names if name not in selected.column_names]
+    included = set(selected.column_names)
+    omitted = [name for name in names if name not in included]
     return SourceRows(_add_empty_columns(reader, omitted), sample)
 
 

@@ -56,7 +56,8 @@ class LayoutWriter:
         self._numbers = numbers
         self._is_untyped = csv_batches.has_raw_cells(table)
         self._columns = layout.columns or [LayoutColumn(name) for name in table.schema.names]
-        self._sources = [find_layout_source(entry, table.schema.names) for entry in self._columns]
+        names = set(table.schema.names)
+        self._sources = [find_layout_source(entry, names) for entry in self._columns]
 
     def iter_chunks(self) -> Iterator[bytes]:
         """Yield the file's bytes, or raise `UnwritableError` if the layout can't represent a column."""

@@ -56,7 +56,7 @@ class ColumnTypeCollector:
         for position in self._dictionary_positions:
             chunks = [*self._empty.column(position).chunks, *table.column(position).chunks]
             column = _build_empty_column(pa.chunked_array(chunks, table.column(position).type))
-            self._empty = self._empty.set_column(position, table.column_names[position], column)
+            self._empty = self._empty.set_column(position, table.field(position).name, column)
         self._dictionary_positions = [
             at for at in self._dictionary_positions if pa.types.is_dictionary(self._empty.column(at).type)
         ]
