@@ -66,7 +66,7 @@ class ExpectedColumns:
     def find_positions(self, row: Row) -> list[int]:
         """Return the positions of the cells in a row that are expected column names."""
         names = [cell.strip() for cell in row]
-        selected = self.select(list(filter(None, names)))
+        selected = set(self.select(list(filter(None, names))))
         return [position for position, name in enumerate(names) if name in selected]
 
     def describe_ids(self, names: Row, below: Sequence[Row]) -> IdColumns:

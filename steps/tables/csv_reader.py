@@ -201,7 +201,7 @@ def _parse_if_regular(layout: CsvLayout, schema: Any, block: str) -> Table | Non
     except pa.ArrowInvalid:
         return None
     columns = table.select(layout.used_columns).columns
-    unused = table.drop_columns([keys[position] for position in layout.used_columns]).columns
+    unused = table.select(sorted(set(range(len(keys))).difference(layout.used_columns))).columns
     if any(column.null_count < len(column) for column in unused) or _may_have_empty_row(table):
         return None
     return pa.table(columns, schema=schema)

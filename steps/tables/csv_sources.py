@@ -21,10 +21,13 @@ _SAMPLE_ROWS: Final = 200
 def require_no_header_row(table: Table, rows_above: int) -> None:
     """Refuse a row in which at least half of the cells are column names, as when two files were joined."""
     spellings = pa.array({spelling for name in table.column_names for spelling in _list_spellings(name)})
-    matches = [pc.is_in(column, spellings) for column in table.columns]
-    counts: Any = sum(match.to_numpy().astype("int32") for match in matches if pc.any(match).as_py())
-    minimum = max(_HEADER_NAMES_MIN, table.num_columns / 2)
-    if isinstance(counts, int) or counts.max() < minimum:
+    # Each call builds an index of the spellings, so search all columns at once.
+    cells = pa.chunked_array([chunk for column in table.columns for chunk in column.chunks], pa.string())
+    matches = pc.is_in(cells, spellings)
+    if not pc.any(matches).as_py():
+        return
+    counts: Any = matches.to_numpy().reshape(table.num_columns, -1).sum(axis=0)
+    if counts.max() < max(_HEADER_NAMES_MIN, table.num_columns / 2):
         return
     raise FileFormatError(
         f"Data row {rows_above + int(counts.argmax()) + 1:,} of the CSV file is a second header.",
