@@ -217,7 +217,7 @@ def _plan_array(engine: Engine, rows: str, column: DeclaredColumn, profile: Sequ
     profiles = _profile_columns(engine, items, {item.name: _PROFILES.get(item.type_name, ())})
     item_type = _choose_type(engine, item, profiles.get(item.name, [0]))
     # Each item must arrive as a JSON string. These two types do anyway, and a cast would change their text.
-    texts = name if item.type_name in ("character", "inet") else f"{name}::text[]"
+    texts = name if item.type_name in ("bpchar", "inet") else f"{name}::text[]"
     return _ColumnPlan(column.name, f"array_to_json({texts})", item_type, max(most_dimensions, 1))
 
 

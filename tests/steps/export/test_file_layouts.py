@@ -284,6 +284,19 @@ def test_irregular_array_of_bytes_is_not_sent_as_unscanned_hex(shop, file):
 
 
 @uses_postgresql
+def test_items_of_an_array_keep_their_padding(shop):
+    shop.start('outgoing\nkeep = ["codes"]')
+    warehouse = create_warehouse("postgresql")
+    warehouse.run("create table {s}.parts as select array['x', 'ab']::char(3)[] as codes")
+
+    shop.export(
+        "--table", f"{warehouse.schema}.parts", source=get_postgresql_url(warehouse), to="day.parquet"
+    )
+
+    assert pq.read_table("day.parquet").to_pylist() == [{"codes": ["x  ", "ab "]}]
+
+
+@uses_postgresql
 def test_session_time_zone_without_an_iana_name_becomes_utc(shop, monkeypatch):
     shop.start('outgoing\nkeep = ["seen"]')
     warehouse = create_warehouse("postgresql")
