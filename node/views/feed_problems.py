@@ -110,7 +110,7 @@ def list_feed_warnings(core: CoalitionCore, asset: str) -> list[StoredDataWarnin
             "message": _describe_feed(name, feed),
             "advice": f"To send it, run `{_format_rerun(feed)}`."
             if feed.recipient
-            else "Run the export again.",
+            else "Resolve the cause, and run the export again.",
         }
         for feed in list_feed_statuses(core)
         if feed.asset == asset and feed.state in PROBLEM_STATES

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from random import Random
 from typing import Any, Final
 
 from comity.steps.tables.arrow import Table, pa, pc
@@ -20,7 +21,11 @@ Counting rows instead would make any two columns that are mostly zero duplicates
 """
 _PROBED_ROWS: Final = 10
 _IDENTIFIER_ROWS: Final = 10_000
-"""The number of rows that are searched for copies of identifying text, however small their share is."""
+_IDENTIFIER_CELLS: Final = 500_000
+"""The most rows and cells that are searched for copies of identifying values, however small their share is."""
+_IDENTIFIER_CHARS_MIN: Final = 5
+_IDENTIFIER_CHARS_MAX: Final = 200
+"""Longer texts are compared by their beginnings, to limit memory usage."""
 
 type _Cell = tuple[int, str]
 
@@ -41,7 +46,7 @@ def find_duplicates(table: Table, names: Sequence[str], sources: Sequence[str]) 
             for cell in zip(rows, texts, strict=True):
                 by_cell[cell].add(source)
 
-    duplicates = _find_copied_identifiers(table.slice(0, _IDENTIFIER_ROWS), names, sources)
+    duplicates = _find_copied_identifiers(table, names, sources)
     for name, cells in probes.items():
         candidates = _list_candidates(cells, by_cell)
         if found := [each for each in candidates if _is_duplicate(table.column(name), table.column(each))]:
@@ -52,45 +57,52 @@ def find_duplicates(table: Table, names: Sequence[str], sources: Sequence[str]) 
 def _find_copied_identifiers(
     table: Table, names: Sequence[str], sources: Sequence[str]
 ) -> dict[str, list[str]]:
-    """Find the columns that repeat, in the same rows, text that occurs only once in a mostly distinct source."""
-    originals = _label_texts(table, sources, only_identifiers=True)
-    if not len(originals) or not len(cells := _label_texts(table, names, only_identifiers=False)):
+    """Find the columns that share identifying values with a source, in the same rows, far more often than by chance."""
+    count = min(
+        len(table), _IDENTIFIER_ROWS, max(_IDENTIFIER_CELLS // table.num_columns, 2 * PARTIAL_VALUES_MIN)
+    )
+    # A fixed stride could miss every row of a repeating pattern.
+    rows = pa.array(sorted(Random(0).sample(range(len(table)), count)), pa.int64())  # noqa: S311  # not a secret
+
+    # Two columns that draw on the same values agree by chance about as often as each value occurs.
+    originals: list[Table] = []
+    shared_min: dict[str, float] = {}
+    for source in sources:
+        cells = _list_identifiers(table, source, rows)
+        distinct: int = pc.count_distinct(cells["text"]).as_py()
+        shared_min[source] = PARTIAL_VALUES_MIN * len(cells) / max(distinct, 1)
+        if 0 < shared_min[source] <= distinct:
+            originals.append(cells)
+    if not originals or not names:
         return {}
-    positions = pc.index_in(cells["cell"], value_set=originals["cell"].combine_chunks())
-    copies = cells["name"].filter(positions.is_valid()).to_pylist()
-    copied = originals["name"].take(positions.drop_null()).to_pylist()
+
+    copies = pa.concat_tables(_list_identifiers(table, name, rows) for name in names)
+    known = pa.concat_tables(originals)
+    if not len(copies := copies.filter(pc.is_in(copies["text"], known["text"]))):
+        return {}
+    shared = copies.join(
+        known,
+        ["row", "text"],
+        join_type="inner",
+        right_suffix="_source",
+        use_threads=False,
+    )
+    counts = shared.group_by(["name", "name_source"]).aggregate([("text", "count_distinct")])
     found: dict[str, list[str]] = {}
-    for (name, source), count in Counter(zip(copies, copied, strict=True)).most_common():
-        if count >= PARTIAL_VALUES_MIN:
-            found.setdefault(name, []).append(source)
+    for pair in counts.sort_by("name_source").to_pylist():
+        if pair["text_count_distinct"] >= shared_min[pair["name_source"]]:
+            found.setdefault(pair["name"], []).append(pair["name_source"])
     return found
 
 
-def _label_texts(table: Table, names: Sequence[str], *, only_identifiers: bool) -> Table:
-    """List the cells of the text columns among `names`, each prefixed with its row, next to its column's name."""
-    rows = pa.array(map(str, range(len(table))), pa.large_string())
-    colon = pa.scalar(":", pa.large_string())
-    cells: list[Any] = []
-    labels: list[Any] = []
-    for name in names:
-        if (column := decode_dictionary(table.column(name))).type not in STRING_TYPES:
-            continue
-        texts = _normalize(column)
-        labelled = pc.binary_join_element_wise(rows, texts, colon)
-        labelled = labelled.filter(_find_identifiers(texts)) if only_identifiers else labelled.drop_null()
-        cells += labelled.chunks
-        labels.append(pa.repeat(name, len(labelled)))
-    return pa.table(
-        {"cell": pa.chunked_array(cells, pa.large_string()), "name": pa.chunked_array(labels, pa.string())}
+def _list_identifiers(table: Table, name: str, rows: Any) -> Table:
+    """Return the row, the text, and the column's name of the cells that are long enough to identify something."""
+    column = decode_dictionary(table.column(name).take(rows))
+    texts = _normalize(
+        pc.utf8_slice_codeunits(column, 0, _IDENTIFIER_CHARS_MAX) if column.type in STRING_TYPES else column
     )
-
-
-def _find_identifiers(texts: Any) -> Any:
-    """Return a mask of the values with letters that occur once, or of none if most values are repeated."""
-    counts = pc.value_counts(texts.filter(pc.match_substring_regex(texts, r"\pL\pL")))
-    single = counts.field("values").filter(pc.equal(counts.field("counts"), 1))
-    is_varied = 2 * len(counts) > pc.sum(counts.field("counts"), min_count=0).as_py()
-    return pc.is_in(texts, value_set=single if is_varied else single[:0])
+    cells = pa.table({"row": rows, "text": texts, "name": pa.repeat(name, len(rows))})
+    return cells.filter(pc.greater_equal(pc.binary_length(texts), _IDENTIFIER_CHARS_MIN))
 
 
 def _normalize(column: Any) -> Any:

@@ -8,9 +8,10 @@ from itertools import chain
 from typing import Any, Final
 
 from comity.node.client import PermittedOutput
+from comity.node.client.column_schemas import ColumnClassesRequest
 from comity.node.client.file_layout import FileLayout
 from comity.node.client.step_schemas import ColumnAnnotationSpec
-from comity.protocol.decision_inputs.column_classes import filter_listed_columns
+from comity.protocol.decision_inputs.column_classes import PERSONAL, filter_listed_columns
 from comity.protocol.decision_inputs.setting_names import get_setting_name
 from comity.protocol.decision_inputs.value_obligations import ROW_FILTERS
 from comity.protocol.serialization.name_escaping import AssetName, unescape_asset_names
@@ -76,8 +77,8 @@ def require_no_duplicate_of_replaced(sample: Table, permitted: PermittedOutput) 
     unchanged = sorted(set(allowed) - replaced - set(exempt))
     for name, (source, *_) in find_duplicates(sample, unchanged, sorted(replaced)).items():
         text = (
-            f"Column {name!r} has the same values as {source!r}, which the permit replaces. Replace both, remove"
-            f" {name!r} from `keep`, or list it under `plain` if it may be sent."
+            f"Column {name!r} equals {source!r} in some or all rows, and the permit replaces that column. Replace"
+            f" both, remove {name!r} from `keep`, or list it under `plain` if it may be sent."
         )
         raise build_unwritable_error("column_copied", text, column=name, source=source)
 
@@ -96,27 +97,37 @@ def require_no_duplicate_of_withheld(
     if not notes:
         return
 
-    # Only the node knows the classes, so ask what it would decide if the copies had been declared.
+    # Only the node knows the classes. A recorded source passes them on, so ask what declared copies would inherit.
     outputs = [replace(spec, column_notes=[*spec.column_notes, *notes]) for spec in lifecycle.request.outputs]
     response = lifecycle.client.explain(replace(lifecycle.request, outputs=outputs, route=None))
+    personal = set[str]()
     for predicted in chain(response.outputs, *response.lifted):
-        personal = predicted.export.personal if predicted.export else {}
+        personal.update(
+            filter_listed_columns(duplicates, predicted.export.personal if predicted.export else {})
+        )
+
+    # The policy also classifies the withheld columns by name, whether or not the source has a record.
+    exempt = permitted.export.unsearched if permitted.export else ()
+    withheld = sorted(set(chain.from_iterable(duplicates.values())))
+    classes = lifecycle.client.find_column_classes(ColumnClassesRequest(outputs[0].asset, withheld)).classes
+    for note in notes:
+        is_personal = any(PERSONAL in classes.get(source, ()) for source in note.sources)
+        if is_personal and not filter_listed_columns([note.name], exempt):
+            personal.add(note.name)
+    if personal:
         reasons = {
-            note.name: f"has the same values as {format_column_names(note.sources)}"
-            for note in notes
-            if filter_listed_columns([note.name], personal)
+            name: f"equals {format_column_names(duplicates[name])} in some or all rows"
+            for name in sorted(personal)
         }
-        if reasons:
-            raise build_personal_data_error(reasons, permitted)
+        raise build_personal_data_error(reasons, permitted)
 
     # The policy may not classify a column with an ambiguous name, such as `full_name`.
-    exempt = permitted.export.unsearched if permitted.export else ()
     for note in notes:
         columns = map(sample.column, (note.name, note.sources[0]))
         if not filter_listed_columns([note.name], exempt) and any(map(_could_identify, columns)):
             text = (
-                f"Column {note.name!r} has the same values as {note.sources[0]!r}, which the permit withholds. Remove"
-                f" {note.name!r} from `keep`, or list it under `plain` if it may be sent."
+                f"Column {note.name!r} equals {note.sources[0]!r} in some or all rows, and the permit withholds that"
+                f" column. Remove {note.name!r} from `keep`, or list it under `plain` if it may be sent."
             )
             raise build_unwritable_error("column_copied", text, column=note.name, source=note.sources[0])
 

@@ -2,7 +2,9 @@
 
 import shutil
 from contextlib import closing
+from datetime import date, timedelta
 from pathlib import Path
+from random import Random
 
 import duckdb
 import pandas as pd
@@ -120,6 +122,40 @@ def test_names_are_refused_in_a_column_that_mostly_has_other_values(shop, terms)
 
     pd.DataFrame({"full_name": names[::-1], "label": labels}).to_parquet("stored.parquet")
     shop.export(source="stored.parquet")
+
+
+@pytest.mark.parametrize(
+    ("make", "step"),
+    [
+        (lambda n: f"06{n * 7919:08}", 1),
+        (lambda n: f"06{n * 7919:08}", 10),
+        (lambda n: f"06{n // 2 * 7919:08}", 10),
+        (lambda n: date(1940, 1, 1) + timedelta(n * 3), 10),
+        (lambda n: 48_000_000 + n * 37, 10),
+        (lambda n: ("gout", "asthma", "eczema")[n % 3], 1),
+    ],
+    ids=["all digits", "some digits", "two rows each", "some dates", "some integers", "categories"],
+)
+def test_copy_of_a_withheld_personal_column_is_refused_without_a_record(shop, make, step):
+    shop.start('outgoing\nkeep = ["label"]', more='[column_classes]\npersonal = ["*secret"]\n')
+    values = list(map(make, range(3000)))
+    labels = [value if number % step == 0 else make(5000) for number, value in enumerate(values)]
+
+    pd.DataFrame({"top_secret": values, "label": labels}).to_parquet("stored.parquet")
+    assert shop.list_refusal_codes(source="stored.parquet") == ["personal_kept"]
+
+    pd.DataFrame({"top_secret": values, "label": Random(1).sample(labels, 3000)}).to_parquet("stored.parquet")
+    shop.export(source="stored.parquet")
+
+
+def test_copies_at_the_end_of_a_sorted_table_are_refused(shop):
+    shop.start('outgoing\nkeep = ["label"]')
+    names = [f"Ann Lee {number}" for number in range(30_000)]
+    pd.DataFrame({"full_name": names, "label": ["Acme"] * 29_000 + names[29_000:]}).to_parquet(
+        "stored.parquet"
+    )
+
+    assert shop.list_refusal_codes(source="stored.parquet") == ["column_copied"]
 
 
 def test_duplicate_of_masked_bytes_is_refused(shop):
