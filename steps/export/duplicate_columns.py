@@ -26,6 +26,8 @@ _IDENTIFIER_CELLS: Final = 500_000
 _IDENTIFIER_CHARS_MIN: Final = 5
 _IDENTIFIER_CHARS_MAX: Final = 200
 """Longer texts are compared by their beginnings, to limit memory usage."""
+_EMPTY_SUFFIX: Final = r"(\.0+|[ t]00:00:00(\.0+)?(z|[+-][0-9:]+)?)$"
+"""Matches a fraction of zero, or the time of a date that has been converted to a timestamp."""
 
 type _Cell = tuple[int, str]
 
@@ -96,8 +98,12 @@ def _find_copied_identifiers(
 
 
 def _list_identifiers(table: Table, name: str, rows: Any) -> Table:
-    """Return the row, the text, and the column's name of the cells that are long enough to identify something."""
-    column = decode_dictionary(table.column(name).take(rows))
+    """Return the row, the text, and the column's name of the values that are long enough to identify something."""
+    column = table.column(name).take(rows)
+    while isinstance(column.type, (pa.ListType, pa.LargeListType, pa.FixedSizeListType)):
+        rows = rows.take(pc.list_parent_indices(column))
+        column = pc.list_flatten(column)
+    column = decode_dictionary(column)
     texts = _normalize(
         pc.utf8_slice_codeunits(column, 0, _IDENTIFIER_CHARS_MAX) if column.type in STRING_TYPES else column
     )
@@ -106,7 +112,7 @@ def _list_identifiers(table: Table, name: str, rows: Any) -> Table:
 
 
 def _normalize(column: Any) -> Any:
-    """Convert a column to text without the differences that hide nothing: case, padding, and a fraction of zero."""
+    """Convert a column to text without the differences that hide nothing: case, padding, and trailing zeros."""
     try:
         texts = column.cast(pa.large_string())
     except pa.ArrowException:
@@ -114,7 +120,7 @@ def _normalize(column: Any) -> Any:
         values = [repr(value) if value else None for value in column.to_pylist()]
         texts = pa.chunked_array([values], pa.large_string())
     texts = pc.utf8_lower(pc.utf8_trim_whitespace(texts))
-    return pc.replace_substring_regex(texts, r"\.0+$", "") if may_contain_any(texts, b".") else texts
+    return pc.replace_substring_regex(texts, _EMPTY_SUFFIX, "") if may_contain_any(texts, b".:") else texts
 
 
 def _list_first_cells(column: Any) -> list[_Cell]:

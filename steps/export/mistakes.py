@@ -16,7 +16,11 @@ from comity.protocol.decision_inputs.setting_names import get_setting_name
 from comity.protocol.decision_inputs.value_obligations import ROW_FILTERS
 from comity.protocol.serialization.name_escaping import AssetName, unescape_asset_names
 from comity.protocol.serialization.toml_values import format_table_setting
-from comity.steps.enforcement.column_names import find_matching_columns, find_replaced_columns
+from comity.steps.enforcement.column_names import (
+    find_matching_columns,
+    find_replaced_columns,
+    find_subject_column,
+)
 from comity.steps.enforcement.export_checks import build_personal_data_error, format_column_names
 from comity.steps.enforcement.nested_fields import require_no_unrestrictable_columns
 from comity.steps.enforcement.obligations import parse_column_obligations
@@ -30,6 +34,8 @@ from comity.steps.tables.pandas_types import STRING_TYPES, decode_dictionary
 
 CATEGORIES_MAX: Final = 250
 """The most distinct values that a column of repeated labels, such as countries, is expected to have."""
+_IDENTIFYING: Final = r"\pL\pL|^[+(0][0-9][0-9 ()/-]{3,}$|^[0-9]{9,}$|^[0-9]+[ -][0-9]{3,}[0-9 -]*$"
+"""Matches words, and the digits of a phone number or a code: with a prefix, at least nine, or in groups."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,9 +128,11 @@ def require_no_duplicate_of_withheld(
         raise build_personal_data_error(reasons, permitted)
 
     # The policy may not classify a column with an ambiguous name, such as `full_name`.
+    subject = find_subject_column(sample.column_names, permitted)
     for note in notes:
         columns = map(sample.column, (note.name, note.sources[0]))
-        if not filter_listed_columns([note.name], exempt) and any(map(_could_identify, columns)):
+        could_identify = subject in note.sources or any(map(_could_identify, columns))
+        if could_identify and not filter_listed_columns([note.name], exempt):
             text = (
                 f"Column {note.name!r} equals {note.sources[0]!r} in some or all rows, and the permit withholds that"
                 f" column. Remove {note.name!r} from `keep`, or list it under `plain` if it may be sent."
@@ -133,14 +141,14 @@ def require_no_duplicate_of_withheld(
 
 
 def _could_identify(column: Any) -> bool:
-    """Check whether a column contains text with letters, and has too many distinct values to be a category."""
+    """Check whether a column contains words or codes, and has too many distinct values to be a category."""
     column = decode_dictionary(column)
-    if column.type not in STRING_TYPES:
+    if column.type not in STRING_TYPES and not pa.types.is_integer(column.type):
         return False
-    texts = column.drop_null()
+    texts = column.drop_null().cast(pa.large_string())
     distinct = pc.unique(texts)
     is_varied = len(distinct) > min(CATEGORIES_MAX, len(texts) / 2)
-    return is_varied and bool(pc.any(pc.match_substring_regex(distinct, r"\pL\pL")).as_py())
+    return is_varied and bool(pc.any(pc.match_substring_regex(distinct, _IDENTIFYING)).as_py())
 
 
 def require_no_nested_fields(schema: Any, permitted: PermittedOutput) -> None:
@@ -185,11 +193,14 @@ def require_allowlisted_columns(names: list[str], permitted: PermittedOutput) ->
                     " needs to filter the rows. Restore the column, or use its new name in the export's policy entry."
                 )
                 raise build_unwritable_error("obligation_column_missing", text, column=obligation.column)
-        raise build_unwritable_error(
-            "export_not_sendable",
-            f"The source lacks these allowlisted columns, so the file would too: {format_column_names(missing)}."
-            " To send the file without them, add `--allow-missing-columns`.",
-        )
+        text = f"The source lacks these allowlisted columns, so the file would too: {format_column_names(missing)}."
+        if replaced := sorted(find_replaced_columns(missing, permitted)):
+            text += (
+                f" The policy protects {format_column_names(replaced)} by name, so a renamed column would be sent"
+                " unchanged. After a rename, restore the name, or use the new one in the export's policy entry."
+            )
+        text += " If the source no longer has that data, add `--allow-missing-columns`."
+        raise build_unwritable_error("export_not_sendable", text)
 
 
 def require_layout_columns(

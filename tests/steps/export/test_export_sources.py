@@ -148,6 +148,39 @@ def test_copy_of_a_withheld_personal_column_is_refused_without_a_record(shop, ma
     shop.export(source="stored.parquet")
 
 
+BIRTHDAYS = [date(1950, 1, 1) + timedelta(number * 37) for number in range(60)]
+PHONES = [f"07700{100_000 + number}" for number in range(60)]
+
+
+@pytest.mark.parametrize(
+    ("terms", "values", "copies"),
+    [
+        ('withhold = ["cell"]', PHONES, PHONES),
+        ('subject = "cell"', list(range(60)), list(range(60))),
+        ('generalize = { cell = "year" }', BIRTHDAYS, pd.to_datetime(BIRTHDAYS)),
+        (
+            'mask = { cell = "hidden" }',
+            PHONES,
+            [["none", phone] if i % 5 else None for i, phone in enumerate(PHONES)],
+        ),
+    ],
+    ids=["digits", "subject", "timestamp", "list"],
+)
+def test_copy_in_another_form_is_refused(shop, terms, values, copies):
+    shop.start(f'outgoing\nkeep = ["label"]\n{terms}')
+    pd.DataFrame({"cell": values, "label": copies}).to_parquet("stored.parquet")
+
+    assert shop.list_refusal_codes(source="stored.parquet", to="vendor.parquet") == ["column_copied"]
+
+
+@pytest.mark.parametrize("values", [list(range(10_000, 10_060)), list(map(str, BIRTHDAYS))])
+def test_amount_or_date_may_equal_a_withheld_one(shop, values):
+    shop.start('outgoing\nkeep = ["final"]')
+    pd.DataFrame({"first": values, "final": values}).to_parquet("stored.parquet")
+
+    shop.export(source="stored.parquet")
+
+
 def test_copies_at_the_end_of_a_sorted_table_are_refused(shop):
     shop.start('outgoing\nkeep = ["label"]')
     names = [f"Ann Lee {number}" for number in range(30_000)]
