@@ -60,6 +60,11 @@ class ListChanges:
                 f" {self._format_name(applied.table)} has no filter, and seems to be the filtered table"
                 f" {self._format_name(applied.renamed_from)} under a new name."
             )
+        if applied.is_applied_flag:
+            return (
+                f"{name} may contain people whom the `without_flagged` filter of {self._format_name(applied.table)} now"
+                f" removes, because {self._format_name(applied.retained_by)} retains rows from earlier runs."
+            )
         rows = (
             "it was"
             if applied.table == table
@@ -92,6 +97,11 @@ class ListChanges:
                 f" again. Otherwise, materialize {old} again."
             )
         setting = self.format_setting(applied)
+        if applied.is_applied_flag:
+            return (
+                f"Build {self._format_name(applied.retained_by)} from scratch in each run, or move {setting} from the"
+                f" entry of {self._format_name(applied.table)} to a later table that reads the current flags."
+            )
         add_filter = f"{setting} to the policy entry of {name}"
         if not applied.retained_by:
             source = self._format_name(applied.table)
@@ -137,7 +147,7 @@ class ListChanges:
         records = find_latest_list_records(self._core, applied.asset, self._realm) if applied.asset else []
         # Apart from a filter that was just added, a list without a record is a partner's.
         if not records:
-            return applied.is_missing
+            return applied.is_missing or applied.is_applied_flag
         if records[0][1].body.subjects == applied.index:
             return False
 

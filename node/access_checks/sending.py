@@ -72,7 +72,11 @@ def require_sendable(
     applied = ListTracer(core).trace(core, version)
     require_trusted_lists(core, home, {each.asset for each in applied if each.asset}, version.header.realm)
     if imported is not None:
-        obligations = [Obligation(each.code, {"list": each.asset}) for each in applied if not each.is_missing]
+        obligations = [
+            Obligation(each.code, {"list": each.asset})
+            for each in applied
+            if each.asset and not each.is_missing
+        ]
         names = [each.body.asset for each in imported]
         require_lists_imported(core, {each.asset for each in applied if each.generation}, names, obligations)
     _require_access(core, [(core, version)])

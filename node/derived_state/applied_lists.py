@@ -5,6 +5,7 @@ its inputs say about that list. Any other table inherits the lists of its inputs
 runs, those of its previous version.
 
 A mask or flag filter that the current rules require, but that a version was written without, is traced in the same way.
+So is a flag filter whose rows another table retains, because a flag that is set later never reaches those rows.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from weakref import WeakKeyDictionary
 
 from comity.attestation.evaluation.claims import find_permitted_partition
 from comity.node.core.core import CoalitionCore
-from comity.node.core.crossings import find_retained_rows_source, iter_cross_coalition_inputs
+from comity.node.core.crossings import iter_cross_coalition_inputs
 from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.derived_state.exports import is_export
 from comity.node.derived_state.filter_lists import (
@@ -36,6 +37,7 @@ from comity.node.derived_state.versions import (
 )
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.bodies.outcome import Obligation
+from comity.protocol.decision_inputs.masked_columns import OLDER_ROWS_SUFFIX
 from comity.protocol.decision_inputs.value_obligations import (
     FIXED,
     LIST_FILTERS,
@@ -87,6 +89,10 @@ class AppliedList:
     is_exported: bool = False
     renamed_from: str = ""
 
+    @property
+    def is_applied_flag(self) -> bool:
+        return self.code == WITHOUT_FLAGGED and not self.is_missing
+
 
 @dataclass(slots=True)
 class _Sources:
@@ -113,6 +119,7 @@ class ListTracer:
         self._existing = existing
         self.lists_in_use = list_lists_in_use(core)
         self._masked_patterns = list_patterns_with_obligations(core, LISTLESS_OBLIGATIONS)
+        self._flagged_patterns = list_patterns_with_obligations(core, (WITHOUT_FLAGGED,))
         self.is_needed = bool(self.lists_in_use or self._masked_patterns)
         self._core = core
         self._may_be_filtered: dict[str, bool] = {}
@@ -125,8 +132,11 @@ class ListTracer:
         for version_id in list(islice(self._cache, max(len(self._cache) - CACHED_VERSIONS_MAX, 0))):
             del self._cache[version_id]
 
-    def trace(self, core: CoalitionCore, version: Version) -> set[AppliedList]:
-        """Return this organization's list versions that a version's rows were last filtered with."""
+    def trace(self, core: CoalitionCore, version: Version, *, is_retained: bool = False) -> set[AppliedList]:
+        """Return this organization's list versions that a version's rows were last filtered with.
+
+        With `is_retained`, the result describes those rows in a later version that retains them.
+        """
         if not self.is_needed:
             return set()
         # Iterate, because a table that is derived from its own earlier versions has a lineage too deep for recursion.
@@ -145,7 +155,10 @@ class ListTracer:
                 sources = self._find_sources(coalition, current)
                 visited[current.id] = sources
                 pending += [*sources.inputs, *sources.retained]
-        return set(filter(self._is_relevant, self._cache[version.id]))
+        lists = self._cache[version.id]
+        if is_retained:
+            lists = frozenset(replace(each, retained_by=version.body.asset) for each in lists)
+        return set(filter(self._is_relevant, lists))
 
     def _is_relevant(self, applied: AppliedList) -> bool:
         if applied.renamed_from in self._existing:
@@ -155,6 +168,9 @@ class ListTracer:
             return any(
                 applied.renamed_from in self._list_earlier_names(core, applied.table) for core in cores
             )
+        if applied.is_applied_flag:
+            is_current = any(matches_pattern(pattern, applied.table) for pattern in self._flagged_patterns)
+            return is_current and applied.retained_by not in ("", applied.table)
         return not applied.asset or applied.asset in self.lists_in_use
 
     def _find_sources(self, core: CoalitionCore, version: Version) -> _Sources:
@@ -211,12 +227,16 @@ class ListTracer:
         if permitted is None or not is_complete:
             sources.unknown.update(unknown)
 
-        if (previous_id := find_retained_rows_source(core, version)) is not None:
+        if _has_older_rows(version) and (previous_id := version.body.previous):
             previous = core.record_set.get(previous_id, MaterializationRecord)
             if previous is None:
                 sources.unknown.update(replace(each, retained_by=table) for each in unknown)
             else:
                 sources.retained.append((core, previous))
+
+
+def _has_older_rows(version: Version) -> bool:
+    return version.body.content.media_type.endswith(OLDER_ROWS_SUFFIX)
 
 
 def find_own_lists(
@@ -259,7 +279,8 @@ def drop_reapplied(
     for each in inherited:
         own_columns = filtered.get((each.asset, each.code))
         if not each.asset:
-            if _lacks_treatment(each, own_columns, names):
+            # A later filter would see only the flag that the rows had when they were retained.
+            if each.is_applied_flag or _lacks_treatment(each, own_columns, names):
                 remaining.add(each)
         elif own_columns is None:
             remaining.add(each)
@@ -294,13 +315,17 @@ def _combine_sources(
     for _, previous in sources.retained:
         for each in known.get(previous.id, ()):
             retained.add(each if each.retained_by else replace(each, retained_by=version.body.asset))
+    if _has_older_rows(version):
+        # The previous version may have been pruned.
+        flags = (each for each in inherited if each.is_applied_flag)
+        retained.update(replace(each, retained_by=version.body.asset) for each in flags)
     if len(retained) > RETAINED_LISTS_MAX:
         by_age = sorted(retained, key=lambda each: each.generation)
         later = (replace(each, generation=0, index=b"") for each in by_age[RETAINED_LISTS_MAX:])
         retained = {*by_age[:RETAINED_LISTS_MAX], *later}
 
     remaining = drop_reapplied(inherited | retained, sources.own, version.body.content.columns)
-    lists = remaining | {each for each in sources.own if each.asset}
+    lists = remaining | {each for each in sources.own if each.asset or each.is_applied_flag}
     # A table that is filtered in some way isn't the unfiltered successor of another one.
     filtered = {each.asset for each in lists if not each.renamed_from}
     missing = (each for each in sources.unknown if each.is_missing)

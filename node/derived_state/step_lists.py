@@ -415,8 +415,8 @@ class StepLists:
         for partition in self._outputs[table].partitions:
             for coalition, version in list_latest_versions(self._core, table, partition, self._realm)[:1]:
                 if version.header.realm == self._realm:
-                    lists |= self._tracer.trace(coalition, version)
-        return {replace(each, retained_by=table) for each in lists}
+                    lists |= self._tracer.trace(coalition, version, is_retained=True)
+        return lists
 
     def _list_table_inputs(
         self, output: _Output, *, with_own_partitions: bool = False

@@ -63,6 +63,50 @@ def test_export_of_an_incremental_model_needs_a_full_refresh_or_its_own_filter(s
     shop.dbt("build").expect(feed="success")
 
 
+@pytest.mark.parametrize("runner", ["command", "dagster"])
+def test_export_is_refused_if_rows_are_retained_downstream_of_a_flag_filter(shop, runner):
+    def write_flags(condition):
+        query = f"select id, region, {condition} as left_us from {{{{ ref('customers') }}}}"
+        shop.write(flagged=f"{{{{ config(materialized='table') }}}} {query}")
+
+    entries = {"*/feed": EXPORT, "*/flagged": 'internal\nwithout_flagged = ["left_us"]', "*/**": "internal"}
+    shop.harness.change_policy("home", [shop.node], build_policy_toml(entries))
+    write_flags("false")
+    shop.write(
+        history=select("flagged", materialized="incremental", unique_key="id"),
+        feed=select("history", materialized="table"),
+    )
+    assert shop.build(runner)
+    version = shop.node.get_latest_version("feed")
+    write_flags("id = 1")
+
+    assert not shop.build(runner)
+    shop.dbt("build", "--select", "feed").expect(1, feed="error")
+    assert shop.node.get_latest_version("feed")["actuation"] == version["actuation"]
+
+    shop.write(history=select("flagged", materialized="table"))
+    assert shop.build(runner)
+    assert shop.build(runner)
+    assert shop.query("select id from feed order by id") == [(2,), (3,)]
+
+
+def test_export_is_refused_if_retained_rows_predate_a_mask(shop):
+    entries = {"*/feed": EXPORT, "*/**": "internal"}
+    shop.harness.change_policy("home", [shop.node], build_policy_toml(entries))
+    shop.write(
+        history=select("filtered", materialized="incremental"), feed=select("history", materialized="table")
+    )
+    shop.dbt("build").expect(0)
+    masked = {"*/filtered": 'internal\nmask = { region = "hidden" }', **entries}
+    shop.harness.change_policy("home", [shop.node], build_policy_toml(masked))
+    shop.dbt("build", "--select", "+history").expect(0)
+
+    shop.dbt("build", "--select", "feed").expect(1, feed="error")
+
+    shop.dbt("build", "--full-refresh").expect(0)
+    assert set(shop.query("select region from feed")) == {("hidden",)}
+
+
 def test_incremental_export_is_refused_under_dagster(shop):
     shop.write(feed=select("filtered", materialized="incremental", unique_key="id"))
     assert shop.materialize("build").success
