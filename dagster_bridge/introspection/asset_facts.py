@@ -18,7 +18,7 @@ from comity.dagster_bridge.introspection.column_facts import (
     build_column_annotations,
     get_schema_columns,
     hash_dbt_model_code,
-    list_function_source_keys,
+    list_hidden_parent_keys,
     may_retain_older_rows,
 )
 from comity.dagster_bridge.introspection.internals import StepExecutionContext, partition_loading_context
@@ -109,14 +109,18 @@ def find_input_keys(graph: AssetGraph, keys: Collection[dg.AssetKey]) -> set[dg.
     Parents that the same step materializes are excluded, except for an asset that depends on its own earlier
     partitions.
     """
-    parents = {
-        parent for key in keys for parent in graph.get(key).parent_keys if parent not in keys or parent == key
+    return {
+        parent
+        for key in keys
+        for parent in find_parent_keys(graph, key)
+        if parent not in keys or parent == key
     }
-    for key in keys:
-        parents.update(
-            source for source in list_function_source_keys(graph.get(key).metadata) if source not in keys
-        )
-    return parents
+
+
+def find_parent_keys(graph: AssetGraph, key: dg.AssetKey) -> set[dg.AssetKey]:
+    """Return the assets that an asset reads, including those that dbt's graph omits."""
+    node = graph.get(key)
+    return {*node.parent_keys, *list_hidden_parent_keys(node.metadata)}
 
 
 def is_virtual(graph: AssetGraph, key: dg.AssetKey) -> bool:
@@ -140,8 +144,9 @@ def trace_view_sources(graph: AssetGraph, key: dg.AssetKey) -> tuple[set[dg.Asse
     while pending:
         if _is_dbt_view(full_graph, view := pending.pop()):
             views.add(view)
-            pending |= full_graph.get(view).parent_keys - sources
-            sources |= full_graph.get(view).parent_keys
+            parents = find_parent_keys(full_graph, view)
+            pending |= parents - sources
+            sources |= parents
     return views, sources
 
 
@@ -150,7 +155,7 @@ def list_view_parents(graph: AssetGraph, key: dg.AssetKey) -> list[str] | None:
     full_graph: AssetGraph = getattr(graph, "source_asset_graph", graph)
     if not _is_dbt_view(full_graph, key):
         return None
-    return sorted(get_asset_id_from_graph(full_graph, parent) for parent in full_graph.get(key).parent_keys)
+    return sorted(get_asset_id_from_graph(full_graph, parent) for parent in find_parent_keys(full_graph, key))
 
 
 def _is_dbt_view(graph: AssetGraph, key: dg.AssetKey) -> bool:
@@ -220,7 +225,7 @@ def iter_output_specs(
         internal_parents = {parent for parent in node.parent_keys if parent in keys and parent != key}
         # `None` means all of the step's inputs.
         input_keys = (
-            {*node.parent_keys, *list_function_source_keys(metadata)}
+            find_parent_keys(graph, key)
             if DBT_ID in metadata
             else external_parents | internal_parents
             if internal_parents

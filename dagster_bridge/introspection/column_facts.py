@@ -20,6 +20,8 @@ DBT_MANIFEST: Final = "dagster_dbt/manifest"
 DBT_TRANSLATOR: Final = "dagster_dbt/dagster_dbt_translator"
 _DBT_CLOUD_PROJECT: Final = "dagster_dbt/cloud_project_id"
 """Marks a model that dbt Cloud builds. Comity never sees its compiled SQL, so only the forecast gives it classes."""
+_SOURCE_LINKS: Final[dict[int, tuple[object, dict[str, str]]]] = {}
+"""The result of `find_source_links` by the manifest's identity, next to the manifest, which keeps that identity."""
 
 
 def get_schema_columns(metadata: Mapping[str, Any]) -> Sequence[dg.TableColumn]:
@@ -39,15 +41,21 @@ def may_retain_older_rows(metadata: Mapping[str, Any]) -> bool:
     return may_retain_older_rows(manifest, str(metadata[DBT_ID]))
 
 
-def list_function_source_keys(metadata: Mapping[str, Any]) -> list[dg.AssetKey]:
-    """Return the sources that a dbt model reads in user-defined functions. Dagster's asset graph omits them."""
+def list_hidden_parent_keys(metadata: Mapping[str, Any]) -> list[dg.AssetKey]:
+    """Return the tables that a dbt model reads, but that Dagster's asset graph omits.
+
+    These are the sources of its user-defined functions, and the project's own tables that it reads through a source.
+    """
     manifest = getattr(metadata.get(DBT_MANIFEST), "manifest", None)
     if manifest is None or DBT_ID not in metadata or DBT_TRANSLATOR not in metadata:
         return []
-    from comity.libraries.sql_tracing.dbt_manifest import list_function_sources
+    from comity.libraries.sql_tracing.dbt_manifest import list_hidden_inputs
+    from comity.libraries.sql_tracing.dbt_own_sources import find_source_links
 
-    sources = list_function_sources(manifest, str(metadata[DBT_ID]))
-    return [metadata[DBT_TRANSLATOR].get_asset_spec(manifest, source, None).key for source in sources]
+    if id(manifest) not in _SOURCE_LINKS:
+        _SOURCE_LINKS[id(manifest)] = manifest, find_source_links(manifest)
+    hidden = list_hidden_inputs(manifest, str(metadata[DBT_ID]), _SOURCE_LINKS[id(manifest)][1])
+    return [metadata[DBT_TRANSLATOR].get_asset_spec(manifest, key, None).key for key in hidden]
 
 
 def is_traced_from_sql(metadata: Mapping[str, Any]) -> bool:

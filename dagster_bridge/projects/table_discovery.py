@@ -12,7 +12,7 @@ from typing import Any, Final
 import dagster as dg
 from msgspec.structs import replace
 
-from comity.dagster_bridge.introspection.asset_facts import EXTERNAL_EFFECT
+from comity.dagster_bridge.introspection.asset_facts import EXTERNAL_EFFECT, find_parent_keys
 from comity.dagster_bridge.introspection.column_facts import (
     COLUMN_LINEAGE,
     COLUMN_SCHEMA,
@@ -93,7 +93,7 @@ def discover_tables(
                 is_published(manager, path),
                 bool(getattr(effect := node.metadata.get(EXTERNAL_EFFECT), "value", effect)),
                 describe_io_manager(manager_key, manager),
-                sorted("/".join(parent.path) for parent in node.parent_keys),
+                sorted("/".join(parent.path) for parent in find_parent_keys(graph, key)),
                 bool(identifiers) or COLUMN_LINEAGE in node.metadata,
                 _has_no_traceable_table(assets, output, node.metadata),
                 get_dbt_folder(model),

@@ -18,6 +18,7 @@ from comity.dagster_bridge.gate.output_stores import find_declared_location
 from comity.dagster_bridge.introspection.asset_facts import (
     ASSET_KEY,
     STUB_KEY,
+    find_parent_keys,
     get_asset_id,
     get_asset_id_from_graph,
     get_subject_column,
@@ -81,7 +82,10 @@ class DagsterProject(StoredProject):
         self.gate = find_gate_options(definitions)
         get_name = partial(get_asset_id_from_graph, self.graph)
         self._nodes = {get_name(key): self.graph.get(key) for key in self.graph.get_all_asset_keys()}
-        parents = {name: sorted(map(get_name, node.parent_keys)) for name, node in self._nodes.items()}
+        parents = {
+            name: sorted(map(get_name, filter(self.graph.has, find_parent_keys(self.graph, node.key))))
+            for name, node in self._nodes.items()
+        }
         super().__init__(
             options, parents, DbtTables(definitions, stack), self.gate.credential if self.gate else ""
         )

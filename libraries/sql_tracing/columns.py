@@ -39,6 +39,15 @@ class SqlSources:
     is_parsed: bool = True
 
 
+def remove_quotes(table: str) -> str:
+    return table.replace('"', "").replace("`", "")
+
+
+def name_table(table: str) -> str:
+    """Return a table's SQL name without quotes, and in lowercase."""
+    return remove_quotes(table).lower()
+
+
 def split_source(source: str) -> tuple[str, str]:
     """Split a source into its table and its column. The table is empty if the source doesn't name one."""
     table, _, column = source.rpartition(TABLE_SEPARATOR)

@@ -21,6 +21,7 @@ from comity.libraries.sql_tracing.dbt_forecast import (
     predict_column_sources,
     replace_jinja,
 )
+from comity.libraries.sql_tracing.dbt_own_sources import find_source_links, list_linked_parents
 from comity.libraries.sql_tracing.dbt_support import ModelSettings, has_this_reference
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.identifiers import sha256
@@ -136,6 +137,12 @@ def list_dbt_tables(manifest: object) -> list[DbtTable]:
         for key in parsed_manifest.functions or ():
             parents = _DependsOn(tuple(_list_function_inputs(cast("Mapping[str, Any]", manifest), key)))
             nodes[key] = msgspec.structs.replace(nodes[key], depends_on=parents)
+        links = find_source_links(cast("Mapping[str, Any]", manifest))
+        for key, node in nodes.items():
+            if linked := list_linked_parents(cast("Mapping[str, Any]", manifest), links, key):
+                nodes[key] = msgspec.structs.replace(
+                    node, depends_on=_DependsOn((*node.depends_on.nodes, *linked))
+                )
         keys = {unique_id: _compute_asset_key(node) for unique_id, node in nodes.items() if node.is_table}
     except msgspec.ValidationError as exc:
         raise ConfigError(f"Invalid dbt manifest: {exc}") from exc
@@ -290,6 +297,8 @@ def _find_source_inputs(
 ) -> dict[str, dict[str, list[str]]]:
     parents = filter(None, map(manifest["nodes"].get, node.depends_on.nodes))
     assets = {parent["name"].lower(): compute_default_asset_name(parent) for parent in parents}
+    for source in filter(None, map(manifest["sources"].get, node.depends_on.nodes)):
+        assets.pop(source["name"].lower(), None)
     inputs: dict[str, dict[str, list[str]]] = {}
     for name, sources in query.columns:
         by_source = defaultdict[str, set[str]](set)
@@ -377,6 +386,15 @@ def _list_function_inputs(manifest: Mapping[str, Any], unique_id: str) -> list[s
         own = f"source.{function.get('package_name')}.{source}.{table}"
         inputs += [own] if own in found else found
     return list(dict.fromkeys(inputs))
+
+
+def list_hidden_inputs(manifest: Mapping[str, Any], unique_id: str, links: Mapping[str, str]) -> list[str]:
+    """Return the IDs of the tables that a model reads, but that dbt's graph omits. See `find_source_links`."""
+    hidden = list_function_sources(manifest, unique_id)
+    if links and unique_id in manifest["nodes"]:
+        for key in _walk_ephemeral_models(manifest, unique_id)[0]:
+            hidden += list_linked_parents(manifest, links, key)
+    return hidden
 
 
 def list_function_sources(manifest: Mapping[str, Any], unique_id: str) -> list[str]:

@@ -84,8 +84,8 @@ from comity.node.client.step_schemas import (
     TableReadResponse,
     UnknownRecordsRequest,
 )
-from comity.node.coalition.asset_column_classes import find_column_classes
 from comity.node.derived_state import published_assets
+from comity.node.derived_state.asset_column_classes import find_column_classes
 from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.derived_state.compared_columns import collect_columns_to_compare
 from comity.node.derived_state.direct_writes import find_exposed_personal_data

@@ -107,7 +107,6 @@ class ColumnClassesRequest:
 
     asset: str
     columns: list[str]
-    with_obligations: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,8 +121,6 @@ class ColumnClassesResponse:
     """The columns that every policy for the asset lists as `plain`, so that they inherit no class."""
     must_hide_sources: bool
     """Whether the asset's intents go to partners, who must not learn column names from the node's other coalitions."""
-    has_obligations: bool = False
-    """Whether a policy gives the asset a mask, a row filter, or a minimum group size. Needs `with_obligations`."""
 
 
 @dataclass(frozen=True, slots=True)

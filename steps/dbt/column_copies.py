@@ -16,6 +16,7 @@ from comity.libraries.sql_tracing.dbt_manifest import read_dbt_columns
 from comity.node.client import PermittedOutput
 from comity.protocol.decision_inputs.column_classes import PERSONAL
 from comity.steps.dbt.model import DbtModel
+from comity.steps.dbt.relations import has_relation
 from comity.steps.enforcement.column_names import find_replaced_columns
 from comity.steps.engines.engine_base import Engine, EngineFailedError
 from comity.steps.engines.lost_classes import (
@@ -71,7 +72,7 @@ def find_node_table(adapter: Any, node: Any) -> str:
         relation = adapter.Relation.create_from(adapter.config, candidate)
         # A DuckDB source can be a file.
         is_file = getattr(relation, "external", None)
-        if is_file or adapter.get_relation(relation.database, relation.schema, relation.identifier):
+        if is_file or has_relation(adapter, relation):
             return str(relation)
     return ""
 

@@ -29,7 +29,6 @@ from comity.steps.dbt.relation_content import hash_model_table
 from comity.steps.dbt.relation_rules import RelationRules
 from comity.steps.dbt.scans import plan_scans
 from comity.steps.dbt.self_test import SelfTest
-from comity.steps.dbt.source_classes import SourceClasses
 from comity.steps.dbt.stored_views import trace_stored_query
 from comity.steps.dbt.table_changes import drop_relation
 from comity.steps.dbt.untraced_models import UNTRACED_CODE
@@ -59,18 +58,10 @@ def list_shown_nodes(manifest: Any, export: str) -> list[Any]:
 class ExposedViews:
     """The check of one dbt process. dbt's threads can share an instance."""
 
-    def __init__(
-        self,
-        plan: DbtPlan,
-        manifest: Any,
-        untraced: UntracedValues,
-        sources: SourceClasses,
-        self_test: SelfTest,
-    ) -> None:
+    def __init__(self, plan: DbtPlan, manifest: Any, untraced: UntracedValues, self_test: SelfTest) -> None:
         self._plan = plan
         self._manifest = manifest
         self._untraced = untraced
-        self._sources = sources
         self._self_test = self_test
         self._ids = {name: key for key, name in plan.names.items()}
         self._selected = {*plan.models, *plan.predicted, *plan.stopped, *plan.left_out}
@@ -281,8 +272,6 @@ class ExposedViews:
     ) -> CodedReason | None:
         """Explain what a view would show of a model that the model's previous record didn't describe."""
         problem = f"The export {view.node.name} is a view of {model.node.name}"
-        if cause := self._sources.find_hidden_dependency(model.id):
-            return replace(cause, message=f"{problem}. {cause.message}")
         if lost := self._list_lost_rules(view, model):
             message = f"{problem}, whose rows would no longer pass through {format_truncated_list(lost)}."
             return CodedReason(NOT_ENFORCEABLE, message=message)

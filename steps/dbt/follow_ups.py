@@ -21,7 +21,7 @@ from comity.node.client import (
     StepRequest,
     StepResponse,
 )
-from comity.node.client.column_schemas import SUPERSEDED, ColumnClassesResponse
+from comity.node.client.column_schemas import SUPERSEDED
 from comity.node.client.permit_values import PermitValues
 from comity.node.client.problems import format_truncated_list
 from comity.node.client.relation_schemas import UntracedBuild
@@ -62,7 +62,7 @@ class FollowUpRequest:
     If `traced` has models, keyed by unique ID, the step first requests a follow-up decision with their sources.
     `changed_views` has the current content of the views that the step must record again before any model is built,
     with sources before their readers. `untraced` has the builds to report to the node, by their models' unique IDs.
-    `hook_targets` is as in `ModelLineageRequest`. `classes_of` is the unique ID of a model whose classes dbt needs.
+    `hook_targets` is as in `ModelLineageRequest`.
     """
 
     revision: int
@@ -70,19 +70,16 @@ class FollowUpRequest:
     changed_views: list[ModelResult] = field(default_factory=list[ModelResult])
     untraced: dict[str, UntracedBuild] = field(default_factory=dict[str, UntracedBuild])
     hook_targets: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
-    classes_of: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class FollowUpResponse:
-    """What follow-up decisions have changed in a `DbtPlan`. The first four fields are as in that class."""
+    """What follow-up decisions have changed in a `DbtPlan`. The fields are as in that class."""
 
     revision: int
     models: dict[str, PermittedOutput] = field(default_factory=dict[str, PermittedOutput])
     stopped: dict[str, CodedReason] = field(default_factory=dict[str, CodedReason])
     values: PermitValues | None = None
-    classes: ColumnClassesResponse | None = None
-    """The node's answer to `classes_of`, or `None` if it gave none."""
 
 
 def request_follow_up(

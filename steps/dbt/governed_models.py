@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from comity.libraries.sql_tracing.dbt_manifest import find_dbt_ancestors
+from comity.libraries.sql_tracing.dbt_own_sources import find_own_sources
 from comity.node.client import CodedReason, ColumnAnnotationSpec, PermittedOutput
-from comity.node.client.column_schemas import ColumnClassesResponse
 from comity.node.client.export_schemas import ReturnedColumns
 from comity.node.client.permit_values import PermitValues
 from comity.node.client.problems import format_truncated_list
@@ -57,6 +57,7 @@ from comity.steps.dbt.mistyped_classes import find_mistyped_classes
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.model_tracer import ModelTracer
 from comity.steps.dbt.model_variables import find_unapproved_variables
+from comity.steps.dbt.own_sources import find_unlinked_readers
 from comity.steps.dbt.plan import DbtPlan, ModelResult, ModelResultsFile
 from comity.steps.dbt.quarantine import quarantine_relation
 from comity.steps.dbt.relation_rules import RelationRules
@@ -74,10 +75,9 @@ from comity.steps.dbt.restricting import (
 )
 from comity.steps.dbt.scans import describe_content, measure_model, plan_scans, require_pii_scan
 from comity.steps.dbt.self_test import SelfTest
-from comity.steps.dbt.source_classes import HiddenDependencyError, SourceClasses
+from comity.steps.dbt.source_classes import SourceClasses
 from comity.steps.dbt.source_files import SourceFileCheck
 from comity.steps.dbt.stored_failures import find_failure_tables
-from comity.steps.dbt.table_changes import drop_relation
 from comity.steps.dbt.undeclared_exports import UndeclaredExports
 from comity.steps.dbt.unrecorded_rows import (
     check_unrecorded_rows,
@@ -89,7 +89,7 @@ from comity.steps.dbt.untraced_values import UntracedValues, annotate_copies, de
 from comity.steps.enforcement.export_checks import require_allowlist
 from comity.steps.engines.postgresql_statistics import clear_statistics
 from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion
-from comity.steps.tables.formats import UnwritableError, as_sentence, build_unwritable_error
+from comity.steps.tables.formats import UnwritableError, as_sentence
 
 FOLLOW_UPS_MAX: Final = 3
 """The number of follow-up decisions for one model. Its hooks can change what its query reads, and copy values."""
@@ -166,7 +166,7 @@ class PermitEnforcer:
         self._rules = RelationRules(plan.relations, plan.defined_assets)
         self._source_classes = SourceClasses(plan)
         self._untraced = UntracedValues(plan)
-        self._exposed = ExposedViews(plan, None, self._untraced, self._source_classes, self._self_test)
+        self._exposed = ExposedViews(plan, None, self._untraced, self._self_test)
         self._graph: Mapping[str, Any] = {}
         self._undeclared_exports = UndeclaredExports(plan)
         self._manifest: Any = None
@@ -190,27 +190,16 @@ class PermitEnforcer:
         self._manifest = manifest
         self._tracer = ModelTracer(self._plan, manifest)
         self._inputs = InputVersions(self._plan, manifest)
-        self._source_classes = SourceClasses(self._plan, manifest, self._fetch_classes)
+        self._source_classes = SourceClasses(self._plan, manifest)
         self._untraced = UntracedValues(self._plan, manifest, self._source_classes)
-        self._exposed = ExposedViews(
-            self._plan, manifest, self._untraced, self._source_classes, self._self_test
-        )
+        self._exposed = ExposedViews(self._plan, manifest, self._untraced, self._self_test)
         self._undeclared_exports = UndeclaredExports(self._plan, manifest)
         self._plan.stopped.update(find_unapproved_variables(self._plan, manifest))
         self._plan.stopped.update(find_mistyped_classes(self._plan, manifest))
+        self._plan.stopped.update(find_unlinked_readers(self._plan, manifest))
         for model, tables in find_failure_tables(manifest).items():
             if model in self._states:
                 self._states[model].failure_tables[:] = tables
-
-    def _fetch_classes(self, model: str) -> ColumnClassesResponse:
-        request = FollowUpRequest(self._plan.revision, {}, classes_of=model)
-        response = self._follow_up(request) if self._follow_up is not None else None
-        if response is None or response.classes is None:
-            problem = (
-                f"A source names the table of {model}, but Comity can't look up the classes of that model."
-            )
-            raise build_unwritable_error("columns_undeclared", problem, "Read it with `ref` instead.")
-        return response.classes
 
     def announce_hook_targets(self) -> None:
         """Tell the node which tables the project's hooks write, or else stop every model, and with it its hooks."""
@@ -228,6 +217,9 @@ class PermitEnforcer:
     def check_selection(self, manifest: Any, selected: Mapping[str, Relation]) -> str:
         """Return a message if the selected models must not be built with this target, or else an empty string."""
         self.load_manifest(manifest)
+        # The sources have been linked since the project was checked.
+        if self._graph and find_own_sources(self._graph):
+            self._graph = manifest.flat_graph
         models = sorted(selected.keys() & self._states.keys())
         self._results.append_selected_models(models)
         self.announce_hook_targets()
@@ -396,9 +388,6 @@ class PermitEnforcer:
             if model.has_run_pre_hooks:
                 notes.append(_PRE_HOOKS_NOTE)
             notes.append(self._untraced.drop_exposed_view(model, exc.cause))
-            # The view would go on showing each new build of that table.
-            if isinstance(exc, HiddenDependencyError) and getattr(model.get_relation(), "type", "") == "view":
-                notes.append(drop_relation(model, is_view=True))
             raise self._record_refusal(model, exc.cause, *notes) from exc
         if not state.has_started:
             state.revision = revision
@@ -470,7 +459,6 @@ class PermitEnforcer:
         self._undeclared_exports.require_no_exposure(model, permitted)
         if permitted.export is not None:
             require_private_backups(model)
-        self._source_classes.require_no_hidden_dependency(model, permitted)
         require_supported_permit(model, permitted)
         prepare_warehouse(model, permitted, self._self_test)
         require_pii_scan(model, permitted, permitted.columns, self._self_test)
@@ -510,10 +498,7 @@ class PermitEnforcer:
 
     def _trace_columns(self, model: DbtModel, permitted: PermittedOutput) -> PermittedOutput:
         permitted = withhold_derived_columns(model, permitted, self._tracer)
-        if is_unrestricted(permitted):
-            # The built columns are checked, but a failed lookup must come before the table is replaced.
-            self._source_classes.find_classified_sources(model)
-        else:
+        if not is_unrestricted(permitted):
             self._source_classes.require_declared(model, permitted)
         require_classified_older_rows(model, permitted, self._collect_withheld_upstream_columns(model))
         self._undeclared_exports.require_private_schemas(model, permitted)

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import Any
 
-from comity.libraries.sql_tracing.dbt_manifest import compute_default_asset_name, list_direct_inputs
+from comity.libraries.sql_tracing.dbt_manifest import list_direct_inputs
 from comity.node.client import InputSpec
 from comity.node.client.relation_schemas import InputRelation
 from comity.node.client.stored_data_schemas import BLOCKING_GAPS, Relation
@@ -158,16 +158,7 @@ class InputVersions:
                 parents = set(node.depends_on.nodes) - sources
                 sources |= parents
                 pending += parents
-        return sources | self._find_seeds(sources)
-
-    def _find_seeds(self, ids: set[str]) -> set[str]:
-        """Return the selected seeds that are the same asset as a dbt source among `ids`."""
-        seeds = [key for key in self._plan.models if key.startswith("seed.")]
-        if not seeds:
-            return set()
-        graph = self._manifest.flat_graph
-        names = {compute_default_asset_name(graph["sources"][key]) for key in ids if key in graph["sources"]}
-        return {key for key in seeds if compute_default_asset_name(graph["nodes"][key]) in names}
+        return sources
 
     def _require_recorded_sources(self, adapter: Any, view: str, *, is_exported: bool) -> None:
         """Require the same evidence for each model behind a view as for a direct read. A table has no such models."""

@@ -22,6 +22,7 @@ from comity.protocol.errors import ConfigError
 from comity.steps.dbt.failed_builds import was_rejected, watch_commit
 from comity.steps.dbt.kept_tables import watch_writes
 from comity.steps.dbt.model import DbtModel, get_dbt_error_class
+from comity.steps.dbt.own_sources import link_own_sources, link_task_sources
 from comity.steps.dbt.partial_parsing import install_stale_file_check
 from comity.steps.dbt.patching import patch_method
 from comity.steps.dbt.plugins import BypassCheck, disable_state_plugin, run_materialization
@@ -245,6 +246,7 @@ def run_with_dbt_project(arguments: list[str], function: Callable[[Any, Any], No
     task = import_module("dbt.task.run_operation").RunOperationTask
 
     def run(self: Any) -> bool:
+        link_own_sources(self.manifest)
         function(get_task_adapter(self), self.manifest)
         return True
 
@@ -293,6 +295,7 @@ def _install_selection_check(check: SelectionCheck) -> None:
 
     def check_and_execute(original: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
         task: Any = arguments["self"]
+        link_task_sources(task)
         selected = list_selected_relations(task, arguments["selected_uids"])
         if isinstance(arguments["self"], builders) and (problem := check(task.manifest, selected)):
             raise get_dbt_error_class()(f"Comity: {problem}")

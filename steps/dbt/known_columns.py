@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import re
 import threading
 from collections.abc import Collection, Sequence
 from contextlib import ExitStack, suppress
 
-from comity.libraries.sql_tracing.columns import SqlSources
+from comity.libraries.sql_tracing.columns import SqlSources, remove_quotes
 from comity.libraries.sql_tracing.sources import trace_column_sources
 from comity.steps.dbt.adapters import RemoteEngine
 from comity.steps.engines.engine_base import Engine
@@ -61,7 +60,3 @@ class KnownColumns:
         with suppress(Exception):
             for table in tables:
                 self.update(table, engine.get_column_types(table))
-
-
-def remove_quotes(table: str) -> str:
-    return re.sub('["`]', "", table)

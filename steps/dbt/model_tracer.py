@@ -18,7 +18,7 @@ from typing import Any
 
 import msgspec
 
-from comity.libraries.sql_tracing.columns import ALL_COLUMNS, SqlSources, split_source
+from comity.libraries.sql_tracing.columns import ALL_COLUMNS, SqlSources, name_table, split_source
 from comity.libraries.sql_tracing.dbt_manifest import (
     add_snapshot_sources,
     hash_model_code,
@@ -31,8 +31,8 @@ from comity.node.client.model_lineage import ModelLineage
 from comity.protocol.serialization.identifiers import sha256
 from comity.steps.dbt.known_columns import KnownColumns
 from comity.steps.dbt.model import DbtModel
-from comity.steps.dbt.own_sources import name_table
 from comity.steps.dbt.plan import DbtPlan, ModelResultsFile
+from comity.steps.dbt.relations import has_relation
 from comity.steps.engines.lost_classes import compute_matching_hex_keys, split_column_keys
 
 
@@ -87,9 +87,13 @@ class ModelTracer:
         """The models whose latest query couldn't be traced before its build."""
         self._before_build: dict[str, tuple[SqlSources, _TableColumns]] = {}
         self._tables: dict[str, Any] = {}
+        self._source_tables = set[str]()
+        """The tables that a source names. If a model builds one, its columns have the classes of both assets."""
         for node in (*manifest.sources.values(), *manifest.nodes.values()) if manifest else ():
             if name := getattr(node, "relation_name", None):
                 self._tables[name_table(name)] = node
+                if node.resource_type == "source":
+                    self._source_tables.add(name_table(name))
 
     def trace_exactly(self, model: DbtModel) -> ModelLineage:
         """Trace a query that the database can describe, with the names that it gives to the result's columns."""
@@ -201,7 +205,7 @@ class ModelTracer:
         for parent in parents:
             for node in filter(None, (parent, getattr(parent, "defer_relation", None))):
                 relation = model.adapter.Relation.create_from(model.adapter.config, node)
-                if not model.adapter.get_relation(relation.database, relation.schema, relation.identifier):
+                if not has_relation(model.adapter, relation):
                     continue
                 columns = model.find_table_columns(str(relation))
                 names.update(columns or ())
@@ -284,7 +288,7 @@ class ModelTracer:
         """Pair each source column with the asset of its table, or with an empty string if that is unknown."""
         pairs: list[tuple[str, str]] = []
         for table, column in map(split_source, sources):
-            node = self._tables.get(table)
+            node = None if table in self._source_tables else self._tables.get(table)
             pairs.append((self._plan.names.get(node.unique_id, "") if node else "", column))
         return pairs
 

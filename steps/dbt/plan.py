@@ -74,7 +74,7 @@ class DbtPlan:
         approved: Under Dagster, the unique IDs of the models that need an approval.
         view_records: The latest records of the export views and input views, and of the assets behind them,
             keyed by asset name.
-        reads: If an export view shows one of the step's models, the assets that each model reads, keyed by asset name.
+        reads: The assets that each model reads, keyed by asset name.
         is_waived: Whether the user allows unbound reads, so that an internal model may read a changed input.
     """
 

@@ -205,7 +205,7 @@ class RefusalPredictor:
         self._source_classes = SourceClasses(plan, manifest)
         self._untraced = UntracedValues(plan, manifest, self._source_classes)
         self._tracer = ModelTracer(plan, manifest)
-        self._exposed = ExposedViews(plan, manifest, self._untraced, self._source_classes, self._self_test)
+        self._exposed = ExposedViews(plan, manifest, self._untraced, self._self_test)
         if manifest is not None and plan.predicted:
             # No error may fail a build in audit mode.
             with suppress(Exception):
@@ -310,7 +310,6 @@ class RefusalPredictor:
         require_allowed_digest_setting(self._plan, model, permitted)
         self._undeclared.require_no_exposure(model, permitted)
         self._undeclared.require_private_schemas(model, permitted)
-        self._source_classes.require_no_hidden_dependency(model, permitted)
         if self._plan.inputs:
             self._inputs.check_parents(model)
         else:

@@ -6,6 +6,7 @@ import copy
 import re
 from collections.abc import Iterator
 from contextlib import suppress
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -59,6 +60,14 @@ def resolve_attached_relation(adapter: Any, relation: Relation, recorded: Relati
 def build_name_pattern(name: str) -> re.Pattern[str]:
     """Build a pattern that finds a relation's rendered name in SQL, but not as part of a longer unquoted name."""
     return re.compile(rf"(?<!\w){re.escape(name)}(?!\w)")
+
+
+def has_relation(adapter: Any, relation: Any) -> bool:
+    try:
+        return bool(adapter.get_relation(relation.database, relation.schema, relation.identifier))
+    except import_module("dbt.adapters.exceptions").ApproximateMatchError:
+        # The names differ only in case, which many databases ignore.
+        return True
 
 
 def iter_read_relations(adapter: Any, manifest: Any, node: Any) -> Iterator[tuple[str, Relation, bool]]:

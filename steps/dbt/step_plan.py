@@ -25,7 +25,6 @@ from comity.node.client import (
     SourceManifest,
     StepRequest,
 )
-from comity.node.client.column_schemas import ColumnClassesRequest
 from comity.node.client.model_lineage import ModelLineage, ModelLineageClient
 from comity.node.client.permit_values import PermitValues
 from comity.node.client.problems import format_truncated_list
@@ -151,10 +150,9 @@ class StepPlan:
         exports = [name for name, model in defined.items() if model in self.plan.relations.export_relations]
         views = [first.asset for first, *_ in self.plan.inputs.values() if is_recorded_view(first)]
         records = fetch_records_behind(fetch, exports if self.plan.is_preview else [*exports, *views])
-        reads = dict[str, list[str]]()
+        inputs = sorted({spec.asset for spec in request.inputs})
+        reads = {spec.asset: inputs if spec.reads is None else spec.reads for spec in request.outputs}
         if any(not self.ids.keys().isdisjoint(list_source_names(each)) for each in records.values()):
-            inputs = sorted({spec.asset for spec in request.inputs})
-            reads = {spec.asset: inputs if spec.reads is None else spec.reads for spec in request.outputs}
             records |= fetch_records_behind(fetch, set(inputs) - records.keys())
         self.plan = replace(self.plan, view_records=records, reads=reads)
 
@@ -224,11 +222,6 @@ class StepPlan:
         self, step: StepLifecycle, log: Callable[[str, int], None], request: FollowUpRequest
     ) -> FollowUpResponse:
         """Request a follow-up decision if dbt has traced new sources, and return the terms that dbt lacks."""
-        if request.classes_of:
-            with suppress(NodeError):
-                form = ColumnClassesRequest(self.plan.names[request.classes_of], [], with_obligations=True)
-                return FollowUpResponse(request.revision, classes=step.client.find_column_classes(form))
-            return FollowUpResponse(request.revision)
         with self.lock:
             failed = self._request_decision(step, log, request.traced) if request.traced else {}
             if request.changed_views:

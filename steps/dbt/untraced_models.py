@@ -25,7 +25,6 @@ from comity.steps.dbt.hook_sql import (
     may_store_outside_tables,
     may_write,
 )
-from comity.steps.dbt.own_sources import find_views_of_own_sources
 from comity.steps.dbt.python_writes import list_python_statements
 from comity.steps.dbt.untraced_jinja import JINJA, changes_rows, fetches_values, list_calls
 
@@ -105,7 +104,6 @@ class UntracedModels:
             if key in self.tables:
                 self.shared.add(key)
                 self._add(key, self.tables.keys() & readable)
-        self._add_views_of_own_sources()
 
     def list_inputs(self, keys: Iterable[str]) -> set[str]:
         """Return the nodes that the untraced code of some nodes can read."""
@@ -196,12 +194,6 @@ class UntracedModels:
                 self._add(key, readable)
                 if target.renamed:
                     self.renamed[key].add(target.renamed)
-
-    def _add_views_of_own_sources(self) -> None:
-        """Add the views that show a model's new rows through a source, so that their own records can be outdated."""
-        for view, built in find_views_of_own_sources(self._manifest).items():
-            self.shared.add(view)
-            self._add(view, find_dbt_ancestors(self._manifest, [view, *built]))
 
     def _add_readers_of_created_objects(self) -> None:
         for node in self._manifest["nodes"].values():

@@ -285,7 +285,7 @@ class UntracedValues:
             own_keys = self._find_table_keys(key, upstream)
             own_keys = (keys if own_keys is None else own_keys) | list_declared_keys(self._manifest, key)
             renamed = {new for old, new in untraced.renamed.get(key, ()) if has_key(old, own_keys)}
-            elsewhere = self._source_classes.find_keys(key, model.id).get(PERSONAL, set[str]())
+            elsewhere = self._source_classes.find_keys(key, model.id)
             for name in model.engine.get_column_types(table):
                 is_personal = has_key(name, own_keys)
                 if key in readable and has_key(name, elsewhere):

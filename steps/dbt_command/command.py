@@ -17,6 +17,7 @@ from comity.node.client.version_responses import DbtReport
 from comity.protocol.errors import ConfigError
 from comity.steps.dbt.internals import install_parsing_hooks, require_supported_dbt
 from comity.steps.dbt.model import get_dbt_error_class
+from comity.steps.dbt.own_sources import link_task_sources
 from comity.steps.dbt.patching import patch_method
 from comity.steps.dbt.plan import GOVERNED_VARIABLE
 from comity.steps.dbt_command.clones import CLONE_REFUSAL, CloneCheck
@@ -129,6 +130,7 @@ class _CommandHooks:
                         "Cannot build with dbt's v2 parser, because Comity can't tell which files and variables"
                         " it read. Pass --no-use-v2-parser."
                     )
+                link_task_sources(arguments["self"])
                 task = DbtTask(arguments["self"], arguments["selected_uids"])
                 node = resolve_project_node(self._home, task.project.root, notebook=False)
                 options = CommandOptions(node, **self._options)
@@ -140,7 +142,6 @@ class _CommandHooks:
                 else:
                     require_development_target(task, deferral, options)
                     adopt_deferred_inputs(task, deferral, options)
-                    task.load_seeds_before_their_sources()
                     self._run = GovernedRun(task, options)
                     self._run.begin(self._code[-1], stack)
             except ConfigError as exc:

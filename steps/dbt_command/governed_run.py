@@ -21,6 +21,7 @@ from comity.steps.dbt.interrupts import interrupt_once
 from comity.steps.dbt.mistyped_classes import find_mistyped_classes
 from comity.steps.dbt.model_tracer import ModelTracer
 from comity.steps.dbt.offline_relations import look_up_relations
+from comity.steps.dbt.own_sources import find_unlinked_readers
 from comity.steps.dbt.predicted_refusals import RefusalPredictor, RefusalReporter
 from comity.steps.dbt.project_hooks import check_project_hooks
 from comity.steps.dbt.relation_rules import RelationRules
@@ -171,6 +172,7 @@ class GovernedRun:
                 reporter.report_hook_targets(self._task.project.manifest)
             install_build_observer(ModelTracer(self._models.plan, self._task.manifest).trace_in_audit_mode)
             self._models.plan.stopped.update(find_mistyped_classes(self._models.plan, self._task.manifest))
+            self._models.plan.stopped.update(find_unlinked_readers(self._models.plan, self._task.manifest))
         predictor = RefusalPredictor(self._models.plan, self._task.manifest)
         install_build_observer(
             partial(record_audit_mode_columns, self._models.plan, predictor), predictor.check_export_views

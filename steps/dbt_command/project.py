@@ -18,6 +18,7 @@ from comity.libraries.sql_tracing.dbt_manifest import (
     read_dbt_columns,
     unquote_column,
 )
+from comity.libraries.sql_tracing.dbt_own_sources import find_own_sources
 from comity.node.client import ColumnAnnotationSpec, OutputSpec, SourceManifest
 from comity.node.client.descriptions import AssetDescription
 from comity.node.client.model_lineage import ModelLineage
@@ -37,7 +38,6 @@ class DbtProject:
         models: The same for only the assets that dbt builds.
         parents: The names of the assets that each asset reads.
         read_assets: The assets that another asset reads.
-        seed_sources: The ID of the seed that writes a source's table, by the source's ID, if both have one asset name.
     """
 
     def __init__(self, root: Path, manifest: Mapping[str, Any]) -> None:
@@ -49,18 +49,6 @@ class DbtProject:
         self.ids = {table.asset: key for key, table in self.tables.items()} | self.models
         self.parents = {name: self.list_names(self.tables[key].parents) for name, key in self.ids.items()}
         self.read_assets = {parent for names in self.parents.values() for parent in names}
-        self.seed_sources = self._find_seed_sources()
-
-    def _find_seed_sources(self) -> dict[str, str]:
-        found: dict[str, str] = {}
-        for key, source in self.manifest["sources"].items():
-            model = self.models.get(self.tables[key].asset, "")
-            if not model.startswith("seed."):
-                continue
-            relation = source.get("relation_name")
-            if relation and relation == self.manifest["nodes"][model].get("relation_name"):
-                found[key] = model
-        return found
 
     def list_names(self, ids: Iterable[str]) -> list[str]:
         """Return the asset names of those dbt nodes that have a table."""
@@ -88,7 +76,9 @@ class DbtProject:
     def require_distinct_names(self, models: Collection[str]) -> None:
         """Raise `ConfigError` if the record of one of these models, or of an input, could describe another table."""
         used = {*models, *(parent for model in models for parent in self.tables[model].parents)}
-        used -= self.seed_sources.keys()
+        for source, builder in find_own_sources(self.manifest).items():
+            if self.tables[source].asset == self.tables[builder].asset:
+                used.discard(source)
         by_name = defaultdict[str, list[str]](list)
         for key in sorted(used | (self.tables.keys() & self.manifest["nodes"].keys())):
             by_name[self.tables[key].asset].append(key)

@@ -44,21 +44,6 @@ class DbtTask:
         self.lineage: dict[str, ModelLineage] = {}
         self.invocation_id = str(import_module("dbt_common.invocation").get_invocation_id())
 
-    def load_seeds_before_their_sources(self) -> None:
-        """Make the readers of a source wait for the selected seed that writes its table, and be skipped if it fails.
-
-        dbt sees no dependency there, so a model could read the old table although its record lists the new version.
-        """
-        edges = [
-            (seed, source) for source, seed in self.project.seed_sources.items() if seed in self.relations
-        ]
-        if not edges:
-            return
-        queue = self._task.job_queue
-        self._task.graph.graph.add_edges_from(edges)
-        graph = self._task.graph.get_subset_graph(set(queue.graph)).graph
-        self._task.job_queue = type(queue)(graph, self.manifest, queue.get_selected_nodes())
-
     def select_independent_tests(self) -> DbtTask:
         """Return a copy of this task that builds nothing, and has only the tests of models that aren't selected."""
         task = copy.copy(self)

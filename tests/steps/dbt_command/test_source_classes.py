@@ -48,6 +48,11 @@ def has_feed(shop):
     return bool(shop.query("from information_schema.tables where table_name = 'feed'"))
 
 
+def list_predicted_codes(shop):
+    observations = shop.node.comity("audit-mode", "report")["observations"]
+    return [each["code"] for each in observations if each["outcome"] == "refuse"]
+
+
 def list_personal(shop, model):
     classes = shop.node.bridge.find_column_classes(ColumnClassesRequest(model, [])).classes
     return {name for name in ("area", "region") if "personal" in classes.get(name, ())}
@@ -81,12 +86,12 @@ def test_other_columns_and_other_sources_stay_unclassified(gym):
     tables = f"{MEMBERS} m join {{{{ source('raw', 'clubs') }}}} c using (id)"
     gym.write(
         feed=TABLE + f"select id, c.street || m.region as area, m.street from {tables}",
-        between=f"select c.street || i.region as area from {tables} join {INITIALS} i using (id)",
+        between=f"select id, upper(region) as zone from {INITIALS}",
     )
 
     gym.dbt("build", "--select", "feed", "between").expect(0)
 
-    assert not list_personal(gym, "between")
+    assert "zone" not in gym.node.bridge.find_column_classes(ColumnClassesRequest("between", [])).classes
     assert set(gym.query("select area from feed")) == {("Main Streetnorth",)}
 
 
@@ -106,7 +111,7 @@ def test_classes_of_a_model_in_the_same_dagster_step_reach_its_source(gym):
     ("columns", "code"),
     [
         (f"street as area from {MEMBERS}", "personal_kept"),
-        (f"region as area from {INITIALS}", "restriction_not_enforceable"),
+        (f"area from {INITIALS}", "personal_kept"),
     ],
 )
 def test_audit_mode_predicts_the_refusal(gym, columns, code):
@@ -116,8 +121,7 @@ def test_audit_mode_predicts_the_refusal(gym, columns, code):
 
     gym.dbt("build", "--threads", "1").expect(0)
 
-    observations = gym.node.comity("audit-mode", "report")["observations"]
-    assert [each["code"] for each in observations if each["outcome"] == "refuse"] == [code]
+    assert list_predicted_codes(gym) == [code]
 
 
 @pytest.mark.parametrize("column", ["born", "street"])
@@ -138,64 +142,106 @@ def write_initials(shop, area):
     shop.write(initials=TABLE + f"select id, {area} as area from {{{{ ref('staged') }}}}")
 
 
-@pytest.mark.parametrize("parent", [INITIALS, "{{ ref('between') }}"])
-@pytest.mark.parametrize("config", [VIEW, TABLE])
-def test_export_cannot_read_a_model_through_a_source_and_loses_its_view(gym, parent, config):
-    write_initials(gym, "region")
-    gym.write(feed=config + "select id, area from {{ ref('initials') }}")
-    gym.dbt("build").expect(0)
-    gym.write(between=f"{config}select * from {INITIALS}", feed=f"{config}select * from {parent}")
-
-    gym.dbt("build", "--select", "between", "feed").expect(1, between="success", feed="error")
-
-    assert has_feed(gym) == (config == TABLE)
+def list_inputs(shop, model):
+    versions = shop.node.reader().get_lineage(model)["actuations"]
+    return {
+        each["asset"].partition("/")[2] for each in versions if each["actuation"] in versions[0]["inputs"]
+    }
 
 
-def test_model_behind_an_unselected_export_view_cannot_start_to_read_through_a_source(gym):
+@pytest.mark.parametrize("runner", ["command", "dagster"])
+def test_reader_of_a_models_source_waits_for_the_model_and_cites_it(gym, runner):
     write_initials(gym, "region")
     gym.write(
-        between=VIEW + "select * from {{ ref('initials') }}", feed=select("between", materialized="view")
+        inline=f"{{{{ config(materialized='ephemeral') }}}} select * from {INITIALS}",
+        feed=select("inline", materialized="table"),
     )
+
+    assert gym.build(runner)
+
+    assert gym.query("select count(*) from feed") == [(60,)]
+    assert list_inputs(gym, "feed") == {"initials"}
+
+
+def test_link_does_not_change_the_selection(gym):
+    write_initials(gym, "region")
+    gym.write(between=f"{TABLE}select * from {INITIALS}")
     gym.dbt("build").expect(0)
-    gym.write(between=f"{VIEW}select * from {INITIALS}")
+    version = gym.node.get_latest_version("initials")
+
+    gym.dbt("build", "--select", "+between").expect(0, between="success")
+
+    assert gym.node.get_latest_version("initials") == version
+
+
+def test_source_cannot_read_a_models_unrecorded_rows(gym):
+    write_initials(gym, "region")
+    gym.dbt("build").expect(0)
+    gym.query("update initials set area = m.surname from raw.members m where m.id = initials.id")
+    gym.write(between=f"{TABLE}select * from {INITIALS}")
 
     gym.dbt("build", "--select", "between").expect(1, between="error")
 
 
-@pytest.mark.parametrize("selection", [["feed"], ["feed", "zones"]])
-@pytest.mark.parametrize(("rule", "status"), [("", 0), ('without_flagged = ["left_us"]', 1)])
-def test_export_can_read_a_seed_through_a_source_only_if_it_has_no_filter(gym, selection, rule, status):
+def test_export_needs_the_filter_that_was_added_to_the_table_behind_a_source(gym):
     (gym.folder / "seeds/zones.csv").write_text("id,area,left_us\n1,north,false\n2,south,true\n")
-    (gym.folder / "models/schema.yml").write_text(SOURCES.replace("{name: initials}", "{name: zones}"))
+    gym.write(initials=select("zones", materialized="table"))
     gym.dbt("build").expect(0)
-    gym.harness.change_policy(
-        "home", [gym.node], build_policy_toml({"*/zones": f"internal\n{rule}", **ENTRIES}, more=CLASSES)
-    )
-    gym.write(feed=TABLE + "select id, area from {{ source('marts', 'zones') }}")
+    entries = {"*/initials": 'internal\nwithout_flagged = ["left_us"]', **ENTRIES}
+    gym.harness.change_policy("home", [gym.node], build_policy_toml(entries, more=CLASSES))
+    gym.write(feed=TABLE + f"select id, area from {INITIALS}")
 
-    gym.dbt("build", "--threads", "1", "--select", *selection).expect(status)
+    gym.dbt("build", "--select", "feed").expect(1)
+    gym.dbt("build", "--select", "feed", "initials").expect(0)
 
-    assert has_feed(gym) == (status == 0)
+    assert gym.query("select id from feed") == [(1,)]
 
 
-def test_reader_of_a_view_of_a_source_gets_a_class_that_the_views_record_lacks(gym):
+@pytest.mark.parametrize("parent", [INITIALS, "{{ ref('between') }}"])
+def test_export_view_does_not_show_a_new_class_through_a_source(gym, parent):
     write_initials(gym, "region")
+    gym.write(between=f"{VIEW}select * from {INITIALS}", feed=f"{VIEW}select * from {parent}")
     gym.dbt("build").expect(0)
-    gym.write(between=f"{VIEW}select * from {INITIALS}", reader=select("between", materialized="table"))
-    gym.dbt("build", "--select", "between", "reader").expect(0)
     write_initials(gym, "reverse(surname)")
-    gym.dbt("build", "--select", "initials").expect(0)
 
-    gym.dbt("build", "--select", "reader").expect(0)
+    gym.dbt("build", "--select", "initials").expect(1)
 
-    assert "area" in list_personal(gym, "reader")
+    assert not has_feed(gym) or set(gym.query("select area from feed")) == {("north",)}
+
+
+@pytest.mark.parametrize("is_audited", [False, True])
+def test_model_cannot_read_its_own_descendant_through_a_source(gym, is_audited):
+    gym.dbt("build").expect(0)
+    gym.write(staged=f"{TABLE}select * from {MEMBERS} where id in (select id from {INITIALS})")
+    if is_audited:
+        gym.node.comity("audit-mode", "start", "*/**")
+        gym.dbt("build").expect(0)
+        assert "input_without_lineage" in list_predicted_codes(gym)
+    else:
+        gym.dbt("build").expect(1, staged="error", customers="success")
+
+
+def test_source_may_differ_from_its_table_in_case(gym):
+    gym.write(kept="{{ config(materialized='incremental') }} select id, region from {{ ref('staged') }}")
+    gym.dbt("build").expect(0)
+    sources = SOURCES.replace("schema: main", "schema: MAIN").replace(
+        "{name: members}", "{name: members, identifier: MEMBERS}"
+    )
+    (gym.folder / "models/schema.yml").write_text(sources)
+    gym.write(
+        between=f"{TABLE}select id, upper(street) as area, m.region from {MEMBERS} m join {INITIALS} using (id)"
+    )
+
+    gym.dbt("build").expect(0)
+
+    assert list_personal(gym, "between") == {"area"}
 
 
 @pytest.mark.parametrize(("traced", "is_personal"), [("street", True), ("*", True), ("region", False)])
 def test_source_whose_columns_cannot_be_listed_keeps_its_classes(traced, is_personal):
-    source = ClassifiedSource("raw.members", {"personal": {compute_listed_key("street")}}, None)
+    source = ClassifiedSource("raw.members", {compute_listed_key("street")}, None)
 
-    assert ("personal" in source.find_classes(traced)) == is_personal
+    assert bool(source.find_personal_column(traced)) == is_personal
 
 
 def test_name_that_is_personal_in_one_input_of_a_python_model_is_harmless_in_another(gym):

@@ -7,7 +7,6 @@ from collections.abc import Iterable, Mapping
 from comity.attestation.evaluation.inherited_classes import Label, get_column_labels
 from comity.node.client.column_schemas import ColumnClassesRequest, ColumnClassesResponse
 from comity.node.client.problems import RequestRefusedError
-from comity.node.coalition.protections import AssetProtections
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import list_effective_heads
 from comity.node.derived_state.assets import require_governance, resolve_asset_id
@@ -26,7 +25,6 @@ def find_column_classes(core: CoalitionCore, request: ColumnClassesRequest) -> C
     by_coalition: list[set[tuple[str, str]]] = []
     recorded = set[tuple[str, str]]()
     has_partners = False
-    has_obligations = False
     plain_by_policy: list[set[str]] = []
     for coalition in core.coalitions.list_active_cores():
         governance = require_governance(coalition)
@@ -46,10 +44,6 @@ def find_column_classes(core: CoalitionCore, request: ColumnClassesRequest) -> C
             plain_by_policy.append({column.name for column in rule.columns if column.column_class == PLAIN})
             assigned.update((column.name, column.column_class) for column in rule.list_column_classes())
         by_coalition.append(assigned)
-        for bundle in coalition.policies if request.with_obligations else ():
-            if entry := bundle.find_asset_rule(asset):
-                protections = AssetProtections.from_rules(bundle.policy.rules, entry, asset, ())
-                has_obligations |= bool(protections.obligations)
     plain = set[str]().union(*plain_by_policy).intersection(*plain_by_policy)
     anywhere = set[tuple[str, str]]().union(*by_coalition)
     return ColumnClassesResponse(
@@ -57,7 +51,6 @@ def find_column_classes(core: CoalitionCore, request: ColumnClassesRequest) -> C
         assigned=_group_by_column(anywhere.intersection(*by_coalition)),
         plain=sorted(map(unescape_column_name, plain)),
         must_hide_sources=has_partners and core.coalitions.has_multiple,
-        has_obligations=has_obligations,
     )
 
 
