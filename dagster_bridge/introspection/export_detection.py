@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 import dagster as dg
 
 from comity.dagster_bridge.introspection.asset_facts import get_asset_id_from_graph
-from comity.dagster_bridge.introspection.column_facts import DBT_ID, DBT_MANIFEST
+from comity.dagster_bridge.introspection.column_facts import DBT_ID, DBT_MANIFEST, list_hidden_parent_keys
 from comity.dagster_bridge.introspection.internals import StepExecutionContext, iter_executable_assets
 from comity.libraries.export_detection import (
     detect_export,
@@ -106,6 +106,7 @@ def collect_export_hints(definitions: dg.Definitions) -> ExportHints:
         for spec in assets.specs:
             # An asset that reads its own earlier partitions is not its own downstream reader.
             consumed.update({dependency.asset_key for dependency in spec.deps} - {spec.key})
+            consumed.update(list_hidden_parent_keys(spec.metadata))
         for key in assets.keys_by_output_name.values():
             name = assets.get_io_manager_key_for_asset_key(key)
             stores[key] = describe_io_manager(name, assets.resource_defs.get(name, shared.get(name)))

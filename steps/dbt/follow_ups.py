@@ -62,7 +62,7 @@ class FollowUpRequest:
     If `traced` has models, keyed by unique ID, the step first requests a follow-up decision with their sources.
     `changed_views` has the current content of the views that the step must record again before any model is built,
     with sources before their readers. `untraced` has the builds to report to the node, by their models' unique IDs.
-    `hook_targets` is as in `ModelLineageRequest`.
+    `hook_targets` is as in `ModelLineageRequest`. `hidden_source` is the asset name of a source that is no input.
     """
 
     revision: int
@@ -70,16 +70,19 @@ class FollowUpRequest:
     changed_views: list[ModelResult] = field(default_factory=list[ModelResult])
     untraced: dict[str, UntracedBuild] = field(default_factory=dict[str, UntracedBuild])
     hook_targets: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
+    hidden_source: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class FollowUpResponse:
-    """What follow-up decisions have changed in a `DbtPlan`. The fields are as in that class."""
+    """What follow-up decisions have changed in a `DbtPlan`. The first four fields are as in that class."""
 
     revision: int
     models: dict[str, PermittedOutput] = field(default_factory=dict[str, PermittedOutput])
     stopped: dict[str, CodedReason] = field(default_factory=dict[str, CodedReason])
     values: PermitValues | None = None
+    is_source_unknown: bool = False
+    """Whether the node has neither a record nor column classes for the request's `hidden_source`."""
 
 
 def request_follow_up(

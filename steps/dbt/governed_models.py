@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
-from comity.libraries.sql_tracing.dbt_manifest import find_dbt_ancestors
+from comity.libraries.sql_tracing.dbt_manifest import compute_default_asset_name, find_dbt_ancestors
 from comity.libraries.sql_tracing.dbt_own_sources import find_own_sources
 from comity.node.client import CodedReason, ColumnAnnotationSpec, PermittedOutput
 from comity.node.client.export_schemas import ReturnedColumns
@@ -36,6 +36,7 @@ from comity.steps.dbt.existing_relation import (
 from comity.steps.dbt.exports import describe_model_columns, require_no_pii_in_query
 from comity.steps.dbt.exposed_views import ExposedViews
 from comity.steps.dbt.follow_ups import FollowUpRequest, FollowUpResponse, SourcesByModel
+from comity.steps.dbt.hidden_sources import describe_hidden_source, is_protected_in_project
 from comity.steps.dbt.input_versions import InputVersions
 from comity.steps.dbt.kept_tables import require_current_rows
 from comity.steps.dbt.lost_classes import (
@@ -54,7 +55,7 @@ from comity.steps.dbt.materializations import (
     require_checkable_result,
 )
 from comity.steps.dbt.mistyped_classes import find_mistyped_classes
-from comity.steps.dbt.model import DbtModel
+from comity.steps.dbt.model import DbtModel, get_dbt_error_class
 from comity.steps.dbt.model_tracer import ModelTracer
 from comity.steps.dbt.model_variables import find_unapproved_variables
 from comity.steps.dbt.own_sources import find_unlinked_readers
@@ -710,6 +711,21 @@ class PermitEnforcer:
         if model.is_incremental_or_snapshot and not model.is_local:
             return "The table was kept for its history, so its disallowed data is still readable."
         return quarantine_relation(model, with_values, ())
+
+    def on_hidden_source(self, node: Any, source: Any) -> None:
+        # A command that only compiles or tests has no manifest here.
+        if self._manifest is None or not (node.is_ephemeral_model or node.unique_id in self._plan.models):
+            return
+        if not is_protected_in_project(self._manifest, self._source_classes, node, source):
+            name = compute_default_asset_name(self._manifest.flat_graph["sources"][source.unique_id])
+            request = FollowUpRequest(self._plan.revision, {}, hidden_source=name)
+            response = self._follow_up(request) if self._follow_up is not None else None
+            if response is not None and response.is_source_unknown:
+                return
+        cause = describe_hidden_source(node, source)
+        if not node.is_ephemeral_model:
+            self._report_problem(node.unique_id, cause)
+        raise get_dbt_error_class()(f"Comity: {cause.message}")
 
     def on_model_reached(self, unique_id: str, *, is_skipped: bool) -> None:
         self._results.append_reached_model(unique_id, is_skipped=is_skipped)

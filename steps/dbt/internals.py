@@ -20,6 +20,7 @@ from comity.libraries.sql_tracing.dbt_environment import WHEEL_OPTION, reject_db
 from comity.node.client.stored_data_schemas import Relation
 from comity.protocol.errors import ConfigError
 from comity.steps.dbt.failed_builds import was_rejected, watch_commit
+from comity.steps.dbt.hidden_sources import watch_hidden_sources
 from comity.steps.dbt.kept_tables import watch_writes
 from comity.steps.dbt.model import DbtModel, get_dbt_error_class
 from comity.steps.dbt.own_sources import link_own_sources, link_task_sources
@@ -36,6 +37,7 @@ SUPPORTED_VERSIONS: Final = ("1.9.3", "1.12")
 REQUIRED_DBT_APIS: Final = {
     "dbt.cli.main": ("cli.commands",),
     "dbt.clients.jinja": ("MacroStack.push(self, name)",),
+    "dbt.context.providers": ("RuntimeSourceResolver.resolve(self, source_name, table_name)",),
     "dbt.flags": ("get_flags",),
     "dbt.graph.selector": ("NodeSelector.get_selected(self, ...)",),
     "dbt.graph.graph": ("Graph.nodes(self)", "Graph.select_children(self, selected)"),
@@ -163,6 +165,10 @@ class ModelEnforcer(Protocol):
 
     def on_build_bypassed(self, model: DbtModel) -> str:
         """Remove disallowed data from a table that a plugin kept or cloned, and return a message about what remains."""
+        ...
+
+    def on_hidden_source(self, node: Any, source: Any) -> None:
+        """Raise an error if a node must not read a source that it doesn't depend on."""
         ...
 
     def on_model_reached(self, unique_id: str, *, is_skipped: bool) -> None:
@@ -369,6 +375,7 @@ def install_enforcement_hooks(enforcer: ModelEnforcer) -> None:
     run = import_module("dbt.task.run")
     bypass_check = BypassCheck(functools.partial(_check_bypassed_table, enforcer))
     bypass_check.install()
+    watch_hidden_sources(enforcer.on_hidden_source)
 
     def select_without_excluded_nodes(original: Callable[[], Any], arguments: Mapping[str, Any]) -> set[str]:
         if problem := check_parsed_manifest(enforcer, (selector := arguments["self"]).manifest):

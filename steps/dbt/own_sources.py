@@ -52,6 +52,7 @@ def find_unlinked_readers(plan: DbtPlan, manifest: Any) -> dict[str, CodedReason
                     f"{manifest.nodes[model].name} reads the table of {name} through the source"
                     f" {source.source_name}.{source.name}, so its record would omit that input. Use `ref` or"
                     " `{{ this }}` instead. If that would create a cycle, read a copy of the table."
+                    " Under Dagster, also check that its manifest is current."
                 )
                 causes[model] = CodedReason("input_without_lineage", message=message)
     return causes

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from copy import copy
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -37,6 +38,11 @@ from comity.steps.dbt.dbt_log import log_to_dbt
 from comity.steps.dbt.existing_relation import StoredQuery, require_no_withheld_values
 from comity.steps.dbt.exposed_views import ExposedViews
 from comity.steps.dbt.follow_ups import declare_columns
+from comity.steps.dbt.hidden_sources import (
+    describe_hidden_source,
+    is_protected_in_project,
+    watch_hidden_sources,
+)
 from comity.steps.dbt.input_versions import InputVersions
 from comity.steps.dbt.kept_tables import require_current_rows
 from comity.steps.dbt.lost_classes import UndeclaredSourcesError, is_unrestricted, withhold_derived_columns
@@ -209,9 +215,15 @@ class RefusalPredictor:
         if manifest is not None and plan.predicted:
             # No error may fail a build in audit mode.
             with suppress(Exception):
+                watch_hidden_sources(partial(self._predict_hidden_source, manifest))
                 ModelResultsFile(Path(plan.results)).append_hook_targets(
                     self._untraced.list_new_hook_targets()
                 )
+
+    def _predict_hidden_source(self, manifest: Any, node: Any, source: Any) -> None:
+        with suppress(Exception):
+            if is_protected_in_project(manifest, self._source_classes, node, source):
+                self._plan.stopped[node.unique_id] = describe_hidden_source(node, source)
 
     def check_export_views(self, model: DbtModel) -> CodedReason | None:
         """Drop the enforced export views that expose a built model's rows, and return the model's predicted refusal."""

@@ -25,6 +25,7 @@ from comity.node.client import (
     SourceManifest,
     StepRequest,
 )
+from comity.node.client.column_schemas import ColumnClassesRequest
 from comity.node.client.model_lineage import ModelLineage, ModelLineageClient
 from comity.node.client.permit_values import PermitValues
 from comity.node.client.problems import format_truncated_list
@@ -222,6 +223,10 @@ class StepPlan:
         self, step: StepLifecycle, log: Callable[[str, int], None], request: FollowUpRequest
     ) -> FollowUpResponse:
         """Request a follow-up decision if dbt has traced new sources, and return the terms that dbt lacks."""
+        if request.hidden_source:
+            return FollowUpResponse(
+                request.revision, is_source_unknown=_is_unknown(step.client, request.hidden_source)
+            )
         with self.lock:
             failed = self._request_decision(step, log, request.traced) if request.traced else {}
             if request.changed_views:
@@ -396,6 +401,14 @@ class StepPlan:
         # never runs.
         write_plan(path, replace(self.plan, values=values if command[1:] else None))
         return [sys.executable, "-P", "-m", "comity.steps.dbt", str(path), *command[1:]]
+
+
+def _is_unknown(client: NodeClient, name: str) -> bool:
+    """Check whether the node confirms that it has neither a record nor column classes for an asset."""
+    with suppress(NodeError):
+        has_record = bool(client.find_relations(RelationsRequest(inputs=[PartitionName(name)])).inputs)
+        return not has_record and not client.find_column_classes(ColumnClassesRequest(name, [])).classes
+    return False
 
 
 def fetch_step_relations(step: StepLifecycle, request: RelationsRequest) -> RelationsResponse:

@@ -1,6 +1,7 @@
 """Tests that a source's column keeps the class that it has elsewhere in the project."""
 
 import pytest
+from dagster_dbt.dbt_manifest import read_manifest_path
 
 from comity.node.client.column_schemas import ColumnClassesRequest
 from comity.steps.dbt.personal_keys import compute_listed_key
@@ -219,6 +220,49 @@ def test_model_cannot_read_its_own_descendant_through_a_source(gym, is_audited):
         assert "input_without_lineage" in list_predicted_codes(gym)
     else:
         gym.dbt("build").expect(1, staged="error", customers="success")
+
+
+def read_when_incremental(source, column):
+    return (
+        "{{ config(materialized='incremental') }} {% if is_incremental() %}"
+        f" select id, {column} as area from {source} {{% else %}} select 0 as id, 'none' as area {{% endif %}}"
+    )
+
+
+@pytest.mark.parametrize("runner", ["command", "dagster"])
+def test_source_that_dbt_does_not_parse_must_be_declared(gym, runner):
+    query = read_when_incremental(INITIALS, "area")
+    gym.write(between=query)
+    assert gym.build(runner)
+
+    assert not gym.build(runner)
+    assert gym.query('select area from "between"') == [("none",)]
+
+    gym.write(between=f"-- depends_on: {INITIALS}\n{query}")
+    read_manifest_path.cache_clear()
+    assert gym.build(runner)
+    assert "area" in list_personal(gym, "between")
+
+
+def test_unparsed_source_is_refused_only_once_the_node_knows_it(gym):
+    gym.harness.change_policy("home", [gym.node], build_policy_toml({"*/*": "internal"}))
+    gym.write(between=read_when_incremental("{{ source('raw', 'clubs') }}", "street"))
+    gym.dbt("build").expect(0)
+    gym.dbt("build").expect(0, between="success")
+    entries = {"*/raw/clubs": 'internal\ncolumn_classes = { personal = ["street"] }', "*/*": "internal"}
+    gym.harness.change_policy("home", [gym.node], build_policy_toml(entries))
+
+    gym.dbt("build").expect(1, between="error", initials="success")
+
+
+def test_audit_mode_predicts_the_refusal_of_an_unparsed_source(gym):
+    gym.write(between=read_when_incremental(INITIALS, "area"))
+    gym.dbt("build").expect(0)
+    gym.node.comity("audit-mode", "start", "*/**")
+
+    gym.dbt("build").expect(0)
+
+    assert list_predicted_codes(gym) == ["input_without_lineage"]
 
 
 def test_source_may_differ_from_its_table_in_case(gym):
