@@ -130,6 +130,8 @@ def _report_obligations(obligations: list[CodedReason], names: list[str], report
         columns = fold_columns(obligation)
         testable = present - replaced if obligation.code == WITHOUT_FLAGGED else present
         if obligation.code in REPLACEMENTS:
+            if columns.isdisjoint(present):
+                continue
             results = report.checked
             code = "masks"
             label = "Its values have the form that the permit requires"

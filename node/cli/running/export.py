@@ -305,7 +305,9 @@ def _require_bundle_path(bundle: Path, destination: str) -> None:
 
     if str(bundle.resolve()) == destination:
         raise ConfigError("--bundle and --to are the same file. Pass another name to --bundle.")
-    if not bundle.parent.is_dir() or bundle.suffix.lower() in (".csv", ".gz", ".parquet"):
+    if bundle.suffix.lower() in (".csv", ".gz", ".parquet"):
+        raise ConfigError("--bundle has the extension of a table. Pass a name such as vendor.bundle.")
+    if not bundle.parent.is_dir():
         raise ConfigError("--bundle must be a file in an existing local directory, such as vendor.bundle.")
     try:
         if bundle.exists() and bundle.stat().st_size:

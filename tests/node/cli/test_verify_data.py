@@ -309,6 +309,16 @@ def test_classes_apply_to_output_without_declared_columns(north):
         assert forge_delivery(north, to_csv(frame), "classed", "people").get_rejection_code() == code
 
 
+def test_mask_of_an_absent_column_is_not_reported_as_checked():
+    report = verify_table.DataReport("vendor.csv")
+
+    verify_table._report_obligations(
+        [CodedReason("fixed", {"columns": "email", "value": "hidden"})], ["id"], report
+    )
+
+    assert not report.checked
+
+
 @pytest.mark.usefixtures("_in_process_checks")
 def test_stricter_class_mask_needs_bundle_of_its_coalition(north):
     run_source_step("names", pd.DataFrame({"name": ["Ann", "Bo"], "ward": "east"}), purpose="study")
