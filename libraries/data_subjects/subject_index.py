@@ -17,6 +17,7 @@ import unicodedata
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from decimal import Decimal
+from heapq import nlargest
 from itertools import chain
 from typing import Final
 from uuid import UUID
@@ -61,6 +62,9 @@ _DECORATED_ADDRESS: Final = re.compile(
     r"""(?:[^<>@]*<|["(])?(?:mailto:)?([^\s<>@"(]+@[\w.-]*\w)[>")]?[;,.]?"""
 )
 """Matches an email address as mail programs and prose surround it, such as `ann <ann@example.org>;`."""
+_JOINED_ENTRIES_MIN: Final = 3
+_JOINED_WIDTH_MIN: Final = 4
+_NUMBER_DIGITS_MAX: Final = 40
 _NOTE: Final = re.compile(r"[^\s;#|,0-9@]*[0-9@][^\s;#|,]*[\s;#|,]+[-(\s]{0,3}[^\W0-9]")
 """Matches the start of a string that has an ID with a digit or `@`, then a separator, and then a word."""
 _ADDRESS_WITH_NOTE: Final = re.compile(r"@[\w-]+\.[\w.-]+[\s;,|/()<>]|[\s;,|][^\s;,|@]+@[\w-]+\.\w|@[^@]*@")
@@ -256,6 +260,8 @@ def _has_garbled_ids(subjects: SubjectSet) -> bool:
     merged = [text.removesuffix(subjects.column) for text in texts if text.endswith(subjects.column)]
     if 2 * len(merged) <= len(texts) and any(text[-1:].isdigit() or "@" in text for text in merged):
         return True
+    if _has_joined_numbers(texts):
+        return True
     if any(_CONTROL_CHARACTER.search(text) for text in texts if not text.isprintable()):
         return True
     if any(_GARBLED.search(text) for text in texts if not text.isdigit()):
@@ -265,6 +271,22 @@ def _has_garbled_ids(subjects: SubjectSet) -> bool:
     if not non_latin or 2 * len(non_latin) > len(texts):
         return False
     return all(_ASCII_ID.match(text.encode("utf-16-le", "surrogatepass")) for text in non_latin)
+
+
+def _has_joined_numbers(texts: Collection[str]) -> bool:
+    """Check for one number that is twice as long as the others, and whose halves resemble them."""
+    numbers = [
+        text for text in texts if text.isascii() and text.isdigit() and len(text) <= _NUMBER_DIGITS_MAX
+    ]
+    if len(numbers) < _JOINED_ENTRIES_MIN:
+        return False
+    longest, second = nlargest(2, numbers, key=len)
+    width = len(second)
+    if len(longest) != 2 * width or width < _JOINED_WIDTH_MIN:
+        return False
+    others = [int(text) for text in numbers if text != longest]
+    halves = int(longest[:width]), int(longest[width:])
+    return min(others) <= 2 * min(halves) and max(halves) <= 2 * max(others)
 
 
 def _list_padded_widths(texts: Iterable[str]) -> tuple[int, ...]:

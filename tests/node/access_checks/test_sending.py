@@ -884,6 +884,13 @@ def test_list_in_which_most_ids_have_a_note_stops_its_exports(shop, listed):
     assert list_codes(shop.write, "feed") == STALE
 
 
+def test_list_with_two_numbers_on_one_line_stops_its_exports(shop):
+    shop.start(listed=("10001", "1000210003", "10004"))
+    assert list_codes(shop.write, "feed") == STALE
+    shop.write_list("10001", "7000000012", "10004")
+    assert shop.write("feed")
+
+
 def test_cell_with_a_listed_id_among_other_text_is_removed(shop):
     shop.start(listed=["7", "ann@example.org"], feed=f"internal\n{OPT_OUTS}")
     removed = ["7 (old)", "8;7", "7*", "bo@example.org; ann@example.org", "Ann@example.org (home)"]
