@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any
 
@@ -23,12 +23,18 @@ def _describe_writer(node: Any) -> str:
     return f"A hook or macro of {node.name}"
 
 
-def require_unaltered_inputs(model: DbtModel, plan: DbtPlan, manifest: Any, inputs: Collection[str]) -> None:
+def require_unaltered_inputs(
+    model: DbtModel,
+    plan: DbtPlan,
+    manifest: Any,
+    inputs: Collection[str],
+    is_only_written: Callable[[str], bool],
+) -> None:
     """Raise `UnwritableError` if a table in `inputs` no longer has the rows that it had before a hook wrote it."""
     for table, writes in ModelResultsFile(Path(plan.results)).read_hook_writes().items():
         # A model's own post-hooks run after it has read its inputs.
         earlier = [write for write in writes if write.writer != model.id or write.is_before_query]
-        if table not in inputs or not earlier or not writes[0].digest:
+        if table not in inputs or not earlier or not writes[0].digest or is_only_written(table):
             continue
         node = manifest.nodes[table]
         content = hash_model_table(DbtModel(model.adapter, node, {}))

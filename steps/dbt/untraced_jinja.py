@@ -55,7 +55,9 @@ def changes_rows(code: str) -> bool:
     statements += (" ".join(_STRING.findall(tag) + _MODEL_QUERY.findall(tag)) for tag in JINJA.findall(code))
     for words in map(list_words, statements):
         is_write = guess_effect(words) in ("adds", "changes") or {"select", "sql"}.issubset(words)
-        if is_write and not _STORING_WORDS.issuperset(words):
+        # An insert by position moves values to another column if the model's select list is reordered.
+        is_positional = "insert" in words and "name" not in words
+        if is_write and (is_positional or not _STORING_WORDS.issuperset(words)):
             return True
     return False
 

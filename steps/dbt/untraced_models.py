@@ -1,7 +1,7 @@
 """Finds the dbt nodes whose values Comity can't trace, because they come from code other than a model's own SQL.
 
 These are Python models, functions, the tables that hooks write, the models whose Jinja fetches values, and those whose
-custom materialization changes rows.
+custom materialization or incremental strategy changes rows.
 
 Only the project's uncompiled code is read, so the result also covers models that the current command doesn't build. It
 errs on the side of too many nodes, which only costs a comparison of values (see `steps/dbt/untraced_values.py`).
@@ -30,6 +30,17 @@ from comity.steps.dbt.untraced_jinja import JINJA, changes_rows, fetches_values,
 
 UNTRACED_CODE: Final = "a Python model, function, hook, macro, or custom materialization"
 _PARENT_ADAPTERS: Final = {"redshift": "postgres", "databricks": "spark"}
+_STRATEGY_MACROS: Final = (
+    "get_incremental_default_sql",
+    "get_incremental_append_sql",
+    "get_insert_into_sql",
+    "get_merge_sql",
+    "get_delete_insert_merge_sql",
+    "get_insert_overwrite_merge_sql",
+)
+"""The built-in macros that several incremental strategies call, and that a project can override."""
+_MERGE_EXPRESSIONS: Final = ("merge_update_set_expressions", "merge_clauses")
+"""The settings with which a merge stores arbitrary expressions."""
 _STATEMENT_END: Final = re.compile(r"\{%-?\s*end(?:set|call)\s*-?%\}")
 _VARIABLE: Final = re.compile(r"\{\{-?\s*(?:env_)?var\(.*\}\}", re.DOTALL)
 """Matches a hook whose whole statement is the value of a variable."""
@@ -164,6 +175,20 @@ class UntracedModels:
         texts = self._list_custom_macros({f"{prefix}_{adapter}" for adapter in self._adapters})
         if any(map(changes_rows, texts)):
             self._add(node["unique_id"], self._list_readable(node, " ".join(texts)))
+        if texts := self._list_strategy_code(node["config"]):
+            self._add(node["unique_id"], self._list_readable(node, " ".join(texts)))
+
+    def _list_strategy_code(self, config: Any) -> list[str]:
+        """Return the project's own code with which an incremental model or a snapshot stores its new rows."""
+        if config.get("materialized") == "snapshot":
+            return self._list_custom_macros(
+                [f"snapshot_{config.get('strategy')}_strategy", "snapshot_merge_sql"]
+            )
+        if config.get("materialized") != "incremental":
+            return []
+        strategy = str(config.get("incremental_strategy")).replace("+", "_")
+        macros = self._list_custom_macros([f"get_incremental_{strategy}_sql", *_STRATEGY_MACROS])
+        return macros + [str(config[key]) for key in _MERGE_EXPRESSIONS if config.get(key)]
 
     def _read_hook(self, node: Any, hook: str) -> None:
         texts = list(self._iter_with_macros(node, hook))

@@ -1,0 +1,71 @@
+"""Tests the code that stores a model's rows, and the hooks that log its build."""
+
+import pytest
+
+from dbt_shop import select
+from study_coalitions import build_policy_toml
+
+pytestmark = pytest.mark.slow
+
+POLICY = build_policy_toml(
+    {"*/feed": 'outgoing\nkeep = ["plan"]', "*/*": "internal"},
+    more='[column_classes]\npersonal = ["surname"]\n',
+)
+MACROS = """
+{% macro get_incremental_insert_only_sql(arguments) %}
+  insert into {{ arguments['target_relation'] }} select * from {{ arguments['temp_relation'] }}
+{% endmacro %}
+{% materialization reload, default %}
+  {% set old = load_cached_relation(this) %}
+  {% if old %}{% do adapter.truncate_relation(old) %}{% endif %}
+  {% call statement('main') %}
+    {% if old %} insert into {{ this }} {% else %} create table {{ this }} as {% endif %} {{ sql }}
+  {% endcall %}
+  {{ adapter.commit() }}{{ return({'relations': [this.incorporate(type='table')]}) }}
+{% endmaterialization %}
+"""
+LOG = """{{ config(materialized='table', post_hook="insert into {{ ref('audit_log') }} values (1)") }} """
+
+
+@pytest.mark.parametrize(
+    "config",
+    [
+        "materialized='reload'",
+        "materialized='incremental', incremental_strategy='insert_only'",
+        "materialized='incremental', incremental_strategy='merge', unique_key='id', merge_update_columns=['surname'],"
+        " merge_update_set_expressions={'plan': 'DBT_INTERNAL_SOURCE.surname'}",
+    ],
+    ids=["materialization", "strategy", "expression"],
+)
+def test_export_is_refused_if_the_write_moves_personal_values_to_another_column(shop, config):
+    def write_members(columns):
+        shop.write(members=f"{{{{ config({config}) }}}} select {columns} from {{{{ ref('people') }}}}")
+
+    shop.start(policy=POLICY)
+    shop.write("macros", strategies=MACROS)
+    rows = (f"{number},plan{number % 3},Zorb{number * 7919:x}son\n" for number in range(60))
+    (shop.folder / "seeds/people.csv").write_text("id,plan,surname\n" + "".join(rows))
+    write_members("id, plan, surname")
+    shop.write(feed="{{ config(materialized='table') }} select plan from {{ ref('members') }}")
+    shop.dbt("build", "--select", "+feed").expect(0)
+    write_members("id, surname, plan")
+
+    shop.dbt("build", "--select", "+feed").expect(1, members="success", feed="error")
+
+    assert shop.query("select count(distinct plan) from feed") == [(3,)]
+
+
+def test_models_can_log_to_a_shared_model_that_they_do_not_read(shop):
+    shop.start(policy=POLICY)
+    shop.write(
+        audit_log="{{ config(materialized='table') }} select 0 as entry",
+        first=f"{LOG}select 1 as x",
+        second=f"{LOG}select * from {{{{ ref('first') }}}}",
+    )
+
+    shop.dbt("build", "--select", "+second").expect(0)
+    shop.dbt("build", "--select", "first", "second").expect(0)
+    assert shop.query("select count(*) from audit_log") == [(5,)]
+
+    shop.write(reader=select("audit_log", materialized="table") + " -- depends_on: {{ ref('second') }}")
+    shop.dbt("build", "--select", "+reader").expect(1, second="success", reader="error")
