@@ -43,5 +43,7 @@ def require_unaltered_inputs(
         writer = _describe_writer(manifest.nodes.get(earlier[0].writer))
         problem = f"{writer} has changed {node.name}, so no record describes the rows that this model reads."
         fix = f"Move the statement into the `post_hook` of {node.name}, and build both models."
-        fix += " If the table is a shared log, create it in an `on-run-start` hook, and write it without `ref`."
+        fix += (
+            " If the table is a shared log, create it in an `on-run-start` hook, and write it without `ref`."
+        )
         raise build_unwritable_error("content_changed", problem, fix)

@@ -64,7 +64,11 @@ def test_jinja_is_untraced_only_if_it_fetches_values(code, expected):
         ("insert into {{ this }} select last_name from {{ staged }}", True),
         ("{{ create_table_as(false, this, 'select last_name as label from (' ~ sql ~ ')') }}", True),
         ("create table {{ staged }} as {{ sql }}; alter table {{ staged }} rename to {{ name }}", False),
-        ("delete from {{ this }} where day > 1; /* reload */ insert into {{ this }} ({{ sql }})", False),
+        (
+            "delete from {{ this }} where day > 1; /* reload */ insert into {{ this }} by name ({{ sql }})",
+            False,
+        ),
+        ("delete from {{ this }} where day > 1; insert into {{ this }} ({{ sql }})", True),
     ],
 )
 def test_materialization_is_untraced_only_if_it_does_more_than_store_the_query(statements, expected):
