@@ -33,8 +33,8 @@ LOG = """{{ config(materialized='table', post_hook="insert into {{ ref('audit_lo
         "materialized='reload'",
         "materialized='incremental', incremental_strategy='insert_only'",
         (
-            "materialized='incremental', incremental_strategy='merge', unique_key='id', merge_update_columns=['surname'],"
-            " merge_update_set_expressions={'plan': 'DBT_INTERNAL_SOURCE.surname'}"
+            "materialized='incremental', incremental_strategy='merge', unique_key='id',"
+            " merge_update_columns=['surname'], merge_update_set_expressions={'plan': 'DBT_INTERNAL_SOURCE.surname'}"
         ),
     ],
     ids=["materialization", "strategy", "expression"],
