@@ -75,7 +75,8 @@ def discover_tables(
         manifests = [manifest for spec in assets.specs if (manifest := get_dbt_manifest(spec.metadata))]
         exposures = find_dbt_exposures(manifests[0]) if manifests else {}
         for output, key in assets.keys_by_output_name.items():
-            node, path = graph.get(key), "/".join(key.path)
+            node = graph.get(key)
+            path = "/".join(key.path)
             model = get_dbt_node(node.metadata)
             identifiers = extract_sql_identifiers(get_dbt_manifest(node.metadata), model)
             manager_key = assets.get_io_manager_key_for_asset_key(key)
