@@ -11,6 +11,7 @@ from typing import Any
 
 from comity.libraries.sql_tracing.columns import ALL_COLUMNS, name_table, split_source
 from comity.libraries.sql_tracing.dbt_manifest import list_direct_inputs
+from comity.libraries.sql_tracing.dbt_own_sources import find_own_sources
 from comity.node.client import CodedReason, ColumnAnnotationSpec, PermittedOutput
 from comity.node.client.problems import format_truncated_list
 from comity.protocol.decision_inputs.column_classes import (
@@ -65,8 +66,11 @@ class SourceClasses:
     def _staged_keys(self) -> dict[str, set[str]]:
         """For each source, the personal keys of the models that read nothing else."""
         keys = defaultdict[str, set[str]](set)
+        own = find_own_sources(self._manifest.flat_graph)
         for reader in self._plan.names.keys() & self._manifest.nodes.keys():
-            inputs = list_direct_inputs(self._manifest.flat_graph, reader)
+            direct = list_direct_inputs(self._manifest.flat_graph, reader)
+            # A source and the node that builds its table are one input.
+            inputs = list(set(direct).difference(map(own.get, direct)))
             if len(inputs) == 1 and inputs[0] in self._manifest.sources:
                 keys[inputs[0]].update(self._policy_keys.by_node.get(reader, ()))
                 keys[inputs[0]] |= list_declared_keys(self._manifest, reader)

@@ -82,6 +82,17 @@ def test_class_in_the_meta_of_a_staging_model_applies_to_its_source(gym):
     gym.dbt("build").expect(1, feed="error")
 
 
+def test_class_in_a_staging_model_applies_to_a_source_that_names_a_seed(gym):
+    (gym.folder / "seeds/homes.csv").write_text("id,street\n1,Elm Lane\n")
+    (gym.folder / "models/schema.yml").write_text(SOURCES.replace("{name: initials}", "{name: homes}"))
+    homes = "{{ source('marts', 'homes') }}"
+    gym.write(staged=f"select * from {homes}", feed=f"{TABLE}select id, street as area from {homes}")
+
+    gym.dbt("build", "--select", "homes", "feed").expect(1, feed="error")
+
+    assert not has_feed(gym)
+
+
 def test_other_columns_and_other_sources_stay_unclassified(gym):
     gym.dbt("build").expect(0)
     tables = f"{MEMBERS} m join {{{{ source('raw', 'clubs') }}}} c using (id)"
