@@ -119,6 +119,9 @@ class RecordingEnforcer:
     def on_after_build(self, model: internals.DbtModel, *, built: bool = True) -> None:
         self.calls.append("after")
 
+    def on_hidden_source(self, node, source) -> None:
+        self.calls.append("hidden source")
+
     def explain_error(self, model: internals.DbtModel, error: Exception) -> str:
         return ""
 
