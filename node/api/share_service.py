@@ -162,7 +162,9 @@ class ShareService:
                 await self.reconcile_asset(service, asset)
                 # Otherwise, votes would wait for these comparisons during a fetch.
                 for other in service.list_all_services():
-                    await find_outdated_versions(other, self._home, asset)
+                    # If a coalition's new policy hasn't arrived yet, the fetch makes them instead.
+                    with suppress(RequestRefusedError):
+                        await find_outdated_versions(other, self._home, asset)
 
     async def _reconcile_changed_partitions(self, service: CoalitionService) -> None:
         while any(other.core.reported_subjects for other in service.list_all_services()):

@@ -11,6 +11,8 @@ import pytest
 
 import comity
 from comity.dagster_bridge import GovernedFilesIOManager
+from comity.node.api import share_service
+from comity.node.api.outdated_shares import find_outdated_versions
 from comity.node.client.governance_schemas import ReleaseRequest
 from comity.node.node_dir.node_directory import NodeDirectory
 from dagster_runs import materialize
@@ -18,7 +20,14 @@ from script_clinic import run_copy_step, run_source_step
 from sealed_study import RELEASED, SEALED_POLICY, UNSEALED_POLICY
 from shared_study import SharedStudy, create_shared_study
 from shifted_clock import ShiftedClock
-from study_coalitions import INSTITUTE, back_up_node, build_asset_rule, restore_node
+from study_coalitions import (
+    INSTITUTE,
+    back_up_node,
+    build_asset_rule,
+    build_policy_toml,
+    restore_node,
+    wait_until_truthy,
+)
 
 pytestmark = pytest.mark.slow_file
 
@@ -110,6 +119,28 @@ def test_only_partitions_with_the_person_are_withheld_after_a_day(study_harness,
         assert ("'east'" in report, "'west'" in report) == (True, False)
     clinic.write(*clinic.list_partitions()[0])
     assert (clinic.fetch("east"), clinic.list_partitions()) == (["Bo"], ([], []))
+
+
+def test_scan_of_shares_continues_while_a_new_policy_has_not_arrived(study_harness, monkeypatch):
+    clinic = create_clinic(study_harness)
+    clinic.write("east")
+    # The second coalition's filter makes the node trace the version while the study has no policy.
+    entries = {"*/released": 'internal\nwithout_listed = { name = "drafts/list" }', "*/**": "internal"}
+    study_harness.create_coalition("home", [clinic.study.north], build_policy_toml(entries))
+    scanned = []
+
+    async def find_without_policy(service, home, asset):
+        with monkeypatch.context() as patch:
+            patch.setattr(service.core.record_set, "get_governance", lambda: None)
+            scanned.append(asset)
+            return await find_outdated_versions(service, home, asset)
+
+    monkeypatch.setattr(share_service, "find_outdated_versions", find_without_policy)
+    study_harness.restart(clinic.study.north)
+    wait_until_truthy(lambda: len(scanned) > 1)
+    clinic.study.north.stop()
+
+    assert not [line for line in study_harness.lines if line["event"] == "peer_unbearable"]
 
 
 def test_dagster_run_warns_about_the_partitions_to_replace(study_harness):
