@@ -181,25 +181,38 @@ def require_csv_types(schema: Any, permitted: PermittedOutput) -> None:
             )
 
 
-def require_allowlisted_columns(names: list[str], permitted: PermittedOutput) -> None:
+def require_allowlisted_columns(
+    names: list[str], permitted: PermittedOutput, *, allows_missing: bool
+) -> None:
     """Refuse a source that lacks an allowlisted column, because the recipient would silently lose that column."""
     present = set(filter_listed_columns(permitted.columns, names))
-    if missing := [name for name in permitted.columns if name not in present]:
-        # The option can't help if a row filter needs one of the columns.
-        for obligation in parse_column_obligations(permitted.obligations, names):
-            if obligation.code in ROW_FILTERS and not find_matching_columns(names, obligation.column):
-                text = (
-                    f"The source lacks the column {obligation.column!r}, which `{get_setting_name(obligation.code)}`"
-                    " needs to filter the rows. Restore the column, or use its new name in the export's policy entry."
-                )
-                raise build_unwritable_error("obligation_column_missing", text, column=obligation.column)
-        text = f"The source lacks these allowlisted columns, so the file would too: {format_column_names(missing)}."
-        if replaced := sorted(find_replaced_columns(missing, permitted)):
-            text += (
-                f" The policy protects {format_column_names(replaced)} by name, so a renamed column would be sent"
-                " unchanged. After a rename, restore the name, or use the new one in the export's policy entry."
+    missing = [name for name in permitted.columns if name not in present]
+    if not missing:
+        return
+
+    # The option can't help if a row filter needs one of the columns.
+    for obligation in parse_column_obligations(permitted.obligations, names):
+        if obligation.code in ROW_FILTERS and not find_matching_columns(names, obligation.column):
+            text = (
+                f"The source lacks the column {obligation.column!r}, which `{get_setting_name(obligation.code)}`"
+                " needs to filter the rows. Restore the column, or use its new name in the export's policy entry."
             )
-        text += " If the source no longer has that data, add `--allow-missing-columns`."
+            raise build_unwritable_error("obligation_column_missing", text, column=obligation.column)
+
+    # Nor can it help if the original values of a replaced column may now have another allowlisted name.
+    if replaced := sorted(find_replaced_columns(missing, permitted)):
+        text = (
+            f"The source lacks {format_column_names(replaced)}, which the policy protects by name, so a renamed"
+            " column would be sent unchanged. Restore the name, or use the new one in the export's policy entry."
+            " If the source no longer has that data, remove the column from the entry, or add an empty one."
+        )
+        raise build_unwritable_error("export_not_sendable", text)
+
+    if not allows_missing:
+        text = (
+            f"The source lacks these allowlisted columns, so the file would too: {format_column_names(missing)}."
+            " If the source no longer has that data, add `--allow-missing-columns`."
+        )
         raise build_unwritable_error("export_not_sendable", text)
 
 

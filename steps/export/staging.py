@@ -181,13 +181,10 @@ class ExportLocation(StagedLocation):
         mistakes.require_no_duplicate_of_withheld(sample, permitted, lifecycle)
         if self._file_format == "csv":
             mistakes.require_csv_types(sample.schema, permitted)
-        if not self._expected.allows_missing_columns:
-            mistakes.require_allowlisted_columns(sample.column_names, permitted)
+        allows_missing = self._expected.allows_missing_columns
+        mistakes.require_allowlisted_columns(sample.column_names, permitted, allows_missing=allows_missing)
         mistakes.require_layout_columns(
-            self.writer.layout,
-            sample.column_names,
-            permitted,
-            allows_missing=self._expected.allows_missing_columns,
+            self.writer.layout, sample.column_names, permitted, allows_missing=allows_missing
         )
         self.writer.note_source(sample.schema, find_replaced_columns(sample.column_names, permitted))
         return reader

@@ -181,6 +181,17 @@ def test_amount_or_date_may_equal_a_withheld_one(shop, values):
     shop.export(source="stored.parquet")
 
 
+def test_renamed_pseudonymized_column_is_refused_although_columns_may_be_missing(shop):
+    shop.start('outgoing\nkeep = ["member", "region"]\npseudonymize = ["id"]')
+    pd.DataFrame({"member": range(60)}).to_parquet("stored.parquet")
+
+    codes = shop.list_refusal_codes("--allow-missing-columns", source="stored.parquet")
+    assert codes == ["export_not_sendable"]
+
+    pd.DataFrame({"id": range(60)}).to_parquet("stored.parquet")
+    assert shop.export("--allow-missing-columns", source="stored.parquet")["outcome"] == "delivered"
+
+
 def test_copies_at_the_end_of_a_sorted_table_are_refused(shop):
     shop.start('outgoing\nkeep = ["label"]')
     names = [f"Ann Lee {number}" for number in range(30_000)]

@@ -12,4 +12,5 @@ def test_single_column_that_contains_a_replaced_column_needs_a_separator(shop):
     Path("customers.csv").write_text("plan user_id\nteam ana\nfree bo\nteam cy\n")
 
     assert shop.list_refusal_codes() == ["not_a_table"]
-    assert shop.export("--separator", ",", "--allow-missing-columns")["outcome"] == "delivered"
+    assert shop.list_refusal_codes("--separator", ",", "--allow-missing-columns") == ["export_not_sendable"]
+    assert shop.export("--separator", " ", "--allow-missing-columns")["outcome"] == "delivered"
