@@ -9,7 +9,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from functools import cached_property, partial
+from functools import partial
 from typing import Any
 
 from comity.libraries.sql_tracing.dbt_manifest import list_direct_inputs
@@ -24,8 +24,6 @@ from comity.steps.dbt.changed_views import (
     list_read_views,
     measure_changed_views,
 )
-from comity.steps.dbt.hook_sql import list_words
-from comity.steps.dbt.internals import describe_manifest
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.plan import DbtPlan
 from comity.steps.dbt.record_comparison import Comparison, compare_with_record
@@ -38,7 +36,7 @@ from comity.steps.dbt.relations import (
     point_node_at,
     resolve_attached_relation,
 )
-from comity.steps.dbt.untraced_models import UntracedModels
+from comity.steps.dbt.shared_logs import SharedLogs
 from comity.steps.dbt.view_records import has_rebuilt_source, is_recorded_view, list_source_names
 from comity.steps.tables.formats import UnwritableError, build_unwritable_error
 
@@ -53,6 +51,7 @@ class InputVersions:
         self._earlier: dict[str, list[InputSpec]] | None = None
         self._digests: dict[str, str] = {}
         self._comparisons: dict[str, Comparison] = {}
+        self._logs = SharedLogs(manifest)
         self._ids = {name: key for key, name in plan.names.items()}
 
     def list_earlier_versions(self) -> list[InputSpec]:
@@ -72,7 +71,7 @@ class InputVersions:
             if is_deferred and parent in self._plan.models:
                 problem = f"dbt would defer to {relation.name} instead of reading the {parent} that this step builds."
                 raise build_unwritable_error("relation_mismatch", problem, "Run dbt without --defer.")
-            if parent in self._plan.relations.hook_targets and self._is_only_written(model, parent):
+            if parent in self._plan.relations.hook_targets and self._logs.is_unread_by_model(model, parent):
                 continue
             for recorded in self._plan.inputs.get(parent, ()):
                 if not recorded.is_elsewhere(
@@ -116,23 +115,8 @@ class InputVersions:
             return
         tables = set(model.parents).union(*map(self._list_view_sources, model.parents))
         require_unaltered_inputs(
-            model, self._plan, self._manifest, tables, partial(self._is_only_written, model)
+            model, self._plan, self._manifest, tables, partial(self._logs.is_unread_by_model, model)
         )
-
-    @cached_property
-    def _untraced(self) -> UntracedModels:
-        return UntracedModels(describe_manifest(self._manifest))
-
-    def _is_only_written(self, model: DbtModel, table: str) -> bool:
-        """Check whether a model refers to a table only so that its hooks can write it, as they do an audit log."""
-        if model.kind != "sql" or table not in model.parents or model.id in self._untraced.inputs:
-            return False
-        if any(table in self._list_view_sources(parent) for parent in model.parents):
-            return False
-        # A microbatch model has no SQL of its own.
-        words = list_words(getattr(model.node, "compiled_code", None) or "")
-        names = list_words(self._manifest.nodes[table].alias)
-        return bool(words) and table in self._untraced.hook_targets and not set(names).issubset(words)
 
     def list_recordable_views(self, adapter: Any, views: Iterable[str]) -> list[str]:
         """Omit the views that a new record would misdescribe. `check_parents` refuses their readers."""
@@ -188,6 +172,8 @@ class InputVersions:
         for key, recorded in self._iter_records_behind(view):
             relation = identify_relation(adapter, self._manifest.nodes[key])
             if recorded.is_elsewhere(relation):
+                continue
+            if key in self._plan.relations.hook_targets and self._logs.is_unread_by_view(adapter, view, key):
                 continue
             if not is_recorded_view(recorded):
                 self._require_recorded_rows(adapter, key, relation, recorded, is_exported=is_exported)

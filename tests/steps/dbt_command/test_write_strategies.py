@@ -71,3 +71,37 @@ def test_models_can_log_to_a_shared_model_that_they_do_not_read(shop):
 
     shop.write(reader=select("audit_log", materialized="table") + " -- depends_on: {{ ref('second') }}")
     shop.dbt("build", "--select", "+reader").expect(1, second="success", reader="error")
+
+
+@pytest.mark.parametrize("runner", ["command", "dagster"])
+def test_view_that_logs_to_a_shared_model_can_be_read(shop, runner):
+    shop.start(policy=POLICY)
+    logging_view = LOG.replace("table", "view")
+    shop.write(
+        audit_log="{{ config(materialized='table') }} select 0 as entry",
+        first=f"{logging_view}select 1 as x",
+        between="{{ config(materialized='ephemeral') }} " + select("first"),
+        second=logging_view + select("between"),
+        third=LOG + select("second"),
+        fourth=select("second", materialized="table"),
+    )
+
+    assert shop.build(runner)
+    shop.dbt("build", "--select", "third", "fourth").expect(0)
+
+    assert shop.query("select x, (select count(*) from audit_log) from fourth") == [(1, 5)]
+
+
+def test_view_that_shows_a_shared_log_cannot_be_read_after_a_hook_has_written_it(shop):
+    shop.start(policy=POLICY)
+    shop.write(
+        audit_log="{{ config(materialized='table') }} select 0 as entry",
+        first=LOG.replace("table", "view") + select("audit_log"),
+        second=select("first", materialized="view"),
+        third=LOG + select("second"),
+    )
+
+    shop.dbt("build", "--select", "+third").expect(1, first="success")
+    shop.dbt("build", "--select", "second", "third").expect(1)
+
+    assert not shop.query("from information_schema.tables where table_name = 'third'")
