@@ -485,7 +485,7 @@ class GovernedStep(StepLifecycle):
             # If the permit relies on the code's authors or reviews, the source files must not change.
             sources = self.request.sources if self.response.holds_sources else None
             self.dbt.set_plan(starting, sources, self.response.left_out)
-            self.dbt.load_relations(self, self._list_dbt_ids())
+            self._load_dbt_project(self.dbt)
             self.dbt.stop_readers(self.request, self._unreadable_inputs)
             self.stop_output = self.dbt.stop_model
             self.dbt.mark_approved(self.response.approved)
@@ -537,10 +537,11 @@ class GovernedStep(StepLifecycle):
             for name, key in in_stores
         }
 
-    def _list_dbt_ids(self) -> dict[str, str]:
-        from comity.dagster_bridge.introspection.dbt_projects import list_dbt_ids
+    def _load_dbt_project(self, models: DbtModels) -> None:
+        from comity.dagster_bridge.introspection.dbt_projects import list_dbt_ids, name_dbt_source
 
-        return list_dbt_ids(self.definitions)
+        models.load_relations(self, list_dbt_ids(self.definitions))
+        models.name_source = partial(name_dbt_source, self.definitions, models.ids.keys())
 
     def _builds_dbt_models(self, context: StepExecutionContext) -> bool:
         return any(DBT_ID in get_asset_metadata(context, key) for _, key in self.get_op_outputs(context))

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
 import dagster as dg
 
-from comity.dagster_bridge.introspection.asset_facts import get_asset_id
+from comity.dagster_bridge.introspection.asset_facts import get_asset_id, get_asset_id_from_graph
+from comity.dagster_bridge.introspection.column_facts import DBT_MANIFEST, DBT_TRANSLATOR
 from comity.dagster_bridge.introspection.export_detection import get_dbt_node
 from comity.dagster_bridge.introspection.internals import StepExecutionContext, iter_executable_assets
 from comity.dagster_bridge.introspection.resources import open_resource
@@ -47,6 +49,19 @@ def find_dbt_assets(definitions: dg.Definitions | None) -> dict[dg.AssetKey, Dbt
 def list_dbt_ids(definitions: dg.Definitions | None) -> dict[str, str]:
     """Return the unique ID of each asset that dbt builds, keyed by asset name."""
     return {asset.name: asset.id for asset in find_dbt_assets(definitions).values()}
+
+
+def name_dbt_source(definitions: dg.Definitions | None, models: Container[str], unique_id: str) -> str:
+    """Return the asset name that the translator of some models gives a source, or `""` if their project lacks it."""
+    specs = [each.spec for each in find_dbt_assets(definitions).values() if each.name in models]
+    if definitions is None or not specs:
+        return ""
+    metadata = specs[0].metadata
+    manifest = getattr(metadata.get(DBT_MANIFEST), "manifest", None)
+    if manifest is None or unique_id not in manifest["sources"]:
+        return ""
+    key = metadata[DBT_TRANSLATOR].get_asset_spec(manifest, unique_id, None).key
+    return get_asset_id_from_graph(definitions.resolve_asset_graph(), key)
 
 
 def find_dbt_settings(

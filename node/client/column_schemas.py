@@ -121,6 +121,8 @@ class ColumnClassesResponse:
     """The columns that every policy for the asset lists as `plain`, so that they inherit no class."""
     must_hide_sources: bool
     """Whether the asset's intents go to partners, who must not learn column names from the node's other coalitions."""
+    is_recorded: bool = False
+    """Whether the asset, or any of its partitions, has a record."""
 
 
 @dataclass(frozen=True, slots=True)

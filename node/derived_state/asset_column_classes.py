@@ -25,10 +25,12 @@ def find_column_classes(core: CoalitionCore, request: ColumnClassesRequest) -> C
     by_coalition: list[set[tuple[str, str]]] = []
     recorded = set[tuple[str, str]]()
     has_partners = False
+    is_recorded = False
     plain_by_policy: list[set[str]] = []
     for coalition in core.coalitions.list_active_cores():
         governance = require_governance(coalition)
         heads = {head.actuation for head in list_effective_heads(coalition, asset)}
+        is_recorded |= bool(heads)
         states = {
             (version.header.governance.column_classes, version.body.content.columns)
             for version in coalition.record_set.get_all(heads, MaterializationRecord)
@@ -51,6 +53,7 @@ def find_column_classes(core: CoalitionCore, request: ColumnClassesRequest) -> C
         assigned=_group_by_column(anywhere.intersection(*by_coalition)),
         plain=sorted(map(unescape_column_name, plain)),
         must_hide_sources=has_partners and core.coalitions.has_multiple,
+        is_recorded=is_recorded,
     )
 
 

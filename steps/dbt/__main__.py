@@ -29,13 +29,11 @@ from comity.steps.dbt.internals import (
     run_with_dbt_project,
 )
 from comity.steps.dbt.interrupts import interrupt_once
-from comity.steps.dbt.mistyped_classes import find_mistyped_classes
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.model_tracer import ModelTracer
-from comity.steps.dbt.model_variables import find_unapproved_variables
-from comity.steps.dbt.own_sources import find_unlinked_readers
 from comity.steps.dbt.plan import DbtPlan, read_plan
 from comity.steps.dbt.predicted_refusals import RefusalPredictor
+from comity.steps.dbt.project_problems import find_project_problems
 
 
 def _import_dbt() -> None:
@@ -61,9 +59,7 @@ def _run_without_permits(plan: DbtPlan, arguments: list[str]) -> None:
         nonlocal tracer, predictor
         tracer = ModelTracer(plan, manifest)
         predictor = RefusalPredictor(plan, manifest)
-        plan.stopped.update(find_unapproved_variables(plan, manifest))
-        plan.stopped.update(find_mistyped_classes(plan, manifest))
-        plan.stopped.update(find_unlinked_readers(plan, manifest))
+        plan.stopped.update(find_project_problems(plan, manifest))
         return explain_guarded_selection(plan.guard, manifest, selected) if plan.guard is not None else ""
 
     def report_model(model: DbtModel) -> None:

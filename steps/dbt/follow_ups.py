@@ -62,7 +62,7 @@ class FollowUpRequest:
     If `traced` has models, keyed by unique ID, the step first requests a follow-up decision with their sources.
     `changed_views` has the current content of the views that the step must record again before any model is built,
     with sources before their readers. `untraced` has the builds to report to the node, by their models' unique IDs.
-    `hook_targets` is as in `ModelLineageRequest`. `hidden_source` is the asset name of a source that dbt didn't parse.
+    `hook_targets` is as in `ModelLineageRequest`. `hidden_source` is the unique ID of a source that dbt didn't parse.
     """
 
     revision: int

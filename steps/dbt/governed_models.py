@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
-from comity.libraries.sql_tracing.dbt_manifest import compute_default_asset_name, find_dbt_ancestors
+from comity.libraries.sql_tracing.dbt_manifest import find_dbt_ancestors
 from comity.libraries.sql_tracing.dbt_own_sources import find_own_sources
 from comity.node.client import CodedReason, ColumnAnnotationSpec, PermittedOutput
 from comity.node.client.export_schemas import ReturnedColumns
@@ -54,12 +54,10 @@ from comity.steps.dbt.materializations import (
     require_checkable_query,
     require_checkable_result,
 )
-from comity.steps.dbt.mistyped_classes import find_mistyped_classes
 from comity.steps.dbt.model import DbtModel, get_dbt_error_class
 from comity.steps.dbt.model_tracer import ModelTracer
-from comity.steps.dbt.model_variables import find_unapproved_variables
-from comity.steps.dbt.own_sources import find_unlinked_readers
 from comity.steps.dbt.plan import DbtPlan, ModelResult, ModelResultsFile
+from comity.steps.dbt.project_problems import find_project_problems
 from comity.steps.dbt.quarantine import quarantine_relation
 from comity.steps.dbt.relation_rules import RelationRules
 from comity.steps.dbt.relations import identify_relation
@@ -195,9 +193,7 @@ class PermitEnforcer:
         self._untraced = UntracedValues(self._plan, manifest, self._source_classes)
         self._exposed = ExposedViews(self._plan, manifest, self._untraced, self._self_test)
         self._undeclared_exports = UndeclaredExports(self._plan, manifest)
-        self._plan.stopped.update(find_unapproved_variables(self._plan, manifest))
-        self._plan.stopped.update(find_mistyped_classes(self._plan, manifest))
-        self._plan.stopped.update(find_unlinked_readers(self._plan, manifest))
+        self._plan.stopped.update(find_project_problems(self._plan, manifest))
         for model, tables in find_failure_tables(manifest).items():
             if model in self._states:
                 self._states[model].failure_tables[:] = tables
@@ -717,8 +713,7 @@ class PermitEnforcer:
         if self._manifest is None or not (node.is_ephemeral_model or node.unique_id in self._plan.models):
             return
         if not is_protected_in_project(self._manifest, self._source_classes, node, source):
-            name = compute_default_asset_name(self._manifest.flat_graph["sources"][source.unique_id])
-            request = FollowUpRequest(self._plan.revision, {}, hidden_source=name)
+            request = FollowUpRequest(self._plan.revision, {}, hidden_source=source.unique_id)
             response = self._follow_up(request) if self._follow_up is not None else None
             if response is not None and response.is_source_unknown:
                 return

@@ -64,12 +64,14 @@ class StepPlan:
         ids: The unique ID in dbt of each asset name.
         lock: Hold this while recording a model, so that a follow-up decision doesn't replace its permit meanwhile.
         follow_up_errors: Why a follow-up decision stopped a model, keyed by asset name.
+        name_source: Returns the asset name of the source with a given unique ID, or `""` if that is unknown.
     """
 
     def __init__(self, ids: Mapping[str, str], without_digest: Iterable[str] = ()) -> None:
         self.ids = ids
         self.lock = threading.RLock()
         self.follow_up_errors: dict[str, StepError] = {}
+        self.name_source: Callable[[str], str] = lambda _: ""
         self._codes: dict[str, str] = {}
         self._revised_at: dict[str, int] = {}
         """The revision of the plan in which each model's terms last changed."""
@@ -224,9 +226,9 @@ class StepPlan:
     ) -> FollowUpResponse:
         """Request a follow-up decision if dbt has traced new sources, and return the terms that dbt lacks."""
         if request.hidden_source:
-            return FollowUpResponse(
-                request.revision, is_source_unknown=_is_unknown(step.client, request.hidden_source)
-            )
+            name = self.name_source(request.hidden_source)
+            is_unknown = bool(name) and _is_unknown(step.client, name)
+            return FollowUpResponse(request.revision, is_source_unknown=is_unknown)
         with self.lock:
             failed = self._request_decision(step, log, request.traced) if request.traced else {}
             if request.changed_views:
@@ -406,8 +408,8 @@ class StepPlan:
 def _is_unknown(client: NodeClient, name: str) -> bool:
     """Check whether the node confirms that it has neither a record nor column classes for an asset."""
     with suppress(NodeError):
-        has_record = bool(client.find_relations(RelationsRequest(inputs=[PartitionName(name)])).inputs)
-        return not has_record and not client.find_column_classes(ColumnClassesRequest(name, [])).classes
+        known = client.find_column_classes(ColumnClassesRequest(name, []))
+        return not known.is_recorded and not known.classes
     return False
 
 

@@ -63,6 +63,7 @@ def start_models(task: DbtTask, step: StepLifecycle, models: DbtModels) -> None:
     outputs = {name: output for name, output in found.items() if output and output.mode in PERMITTED_OUTCOMES}
     models.set_plan(outputs.values(), step.request.sources if step.response.holds_sources else None)
     models.load_relations(step, task.project.models)
+    models.name_source = task.project.get_name
     models.load_lineage(step.request, task.lineage)
     if cause := RelationRules(models.plan.relations).find_destination_problem(task.relations.values()):
         raise build_refusal(cause)

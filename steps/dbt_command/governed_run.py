@@ -18,12 +18,11 @@ from comity.steps.dbt.hook_effects import watch_hooks
 from comity.steps.dbt.hook_writes import protect_exports
 from comity.steps.dbt.internals import install_build_observer
 from comity.steps.dbt.interrupts import interrupt_once
-from comity.steps.dbt.mistyped_classes import find_mistyped_classes
 from comity.steps.dbt.model_tracer import ModelTracer
 from comity.steps.dbt.offline_relations import look_up_relations
-from comity.steps.dbt.own_sources import find_unlinked_readers
 from comity.steps.dbt.predicted_refusals import RefusalPredictor, RefusalReporter
 from comity.steps.dbt.project_hooks import check_project_hooks
+from comity.steps.dbt.project_problems import find_project_problems
 from comity.steps.dbt.relation_rules import RelationRules
 from comity.steps.dbt.step_models import DbtModels
 from comity.steps.dbt_command.builds import (
@@ -171,8 +170,7 @@ class GovernedRun:
             if not preview:
                 reporter.report_hook_targets(self._task.project.manifest)
             install_build_observer(ModelTracer(self._models.plan, self._task.manifest).trace_in_audit_mode)
-            self._models.plan.stopped.update(find_mistyped_classes(self._models.plan, self._task.manifest))
-            self._models.plan.stopped.update(find_unlinked_readers(self._models.plan, self._task.manifest))
+            self._models.plan.stopped.update(find_project_problems(self._models.plan, self._task.manifest))
         predictor = RefusalPredictor(self._models.plan, self._task.manifest)
         install_build_observer(
             partial(record_audit_mode_columns, self._models.plan, predictor), predictor.check_export_views

@@ -50,6 +50,9 @@ class DbtProject:
         self.parents = {name: self.list_names(self.tables[key].parents) for name, key in self.ids.items()}
         self.read_assets = {parent for names in self.parents.values() for parent in names}
 
+    def get_name(self, unique_id: str) -> str:
+        return self.tables[unique_id].asset if unique_id in self.tables else ""
+
     def list_names(self, ids: Iterable[str]) -> list[str]:
         """Return the asset names of those dbt nodes that have a table."""
         return sorted({self.tables[key].asset for key in ids if key in self.tables})

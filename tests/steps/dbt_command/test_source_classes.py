@@ -1,11 +1,15 @@
 """Tests that a source's column keeps the class that it has elsewhere in the project."""
 
+import dagster as dg
 import pytest
+from dagster_dbt import DagsterDbtTranslator, DbtCliResource, dbt_assets
 from dagster_dbt.dbt_manifest import read_manifest_path
 
+from comity.node.client import OutputSpec
 from comity.node.client.column_schemas import ColumnClassesRequest
 from comity.steps.dbt.personal_keys import compute_listed_key
 from comity.steps.dbt.source_classes import ClassifiedSource
+from dbt_processes import DBT
 from dbt_shop import select
 from study_coalitions import build_policy_toml
 
@@ -264,6 +268,41 @@ def test_unparsed_source_is_refused_only_once_the_node_knows_it(gym):
     gym.harness.change_policy("home", [gym.node], build_policy_toml(entries))
 
     gym.dbt("build").expect(1, between="error", initials="success")
+
+
+def test_unparsed_source_is_refused_if_only_a_partition_has_a_record(gym):
+    entries = {"*/raw/clubs": "internal", "*/*": "internal"}
+    gym.harness.change_policy("home", [gym.node], build_policy_toml(entries))
+    gym.write(between=read_when_incremental("{{ source('raw', 'clubs') }}", "street"))
+    gym.dbt("build").expect(0)
+    gym.node.record_outputs(gym.node.step([OutputSpec("raw/clubs", partition="2027")]))
+
+    gym.dbt("build").expect(1, between="error", initials="success")
+
+
+class PrefixedSources(DagsterDbtTranslator):
+    def get_asset_key(self, dbt_resource_props):
+        key = super().get_asset_key(dbt_resource_props)
+        return key.with_prefix("lake") if dbt_resource_props["resource_type"] == "source" else key
+
+
+def test_unparsed_source_has_the_name_that_a_dagster_translator_gives_it(gym):
+    entries = {"*/lake/raw/clubs": "internal", "*/*": "internal"}
+    gym.harness.change_policy("home", [gym.node], build_policy_toml(entries))
+    gym.write(between=read_when_incremental("{{ source('raw', 'clubs') }}", "street"))
+    gym.dbt("build").expect(0)
+
+    @dbt_assets(manifest=gym.folder / "target/manifest.json", dagster_dbt_translator=PrefixedSources())
+    def models(context: dg.AssetExecutionContext, dbt: DbtCliResource):
+        yield from dbt.cli(["build"], context=context).stream()
+
+    resource = DbtCliResource(project_dir=gym.folder, profiles_dir=gym.folder, dbt_executable=str(DBT))
+    job = gym.govern(dg.Definitions(assets=[models], resources={"dbt": resource}))
+    assert job.execute_in_process(raise_on_error=False).success
+    gym.node.materialize("lake/raw/clubs")
+
+    assert not job.execute_in_process(raise_on_error=False).success
+    assert gym.query('select count(*) from "between"') == [(61,)]
 
 
 def test_audit_mode_predicts_the_refusal_of_an_unparsed_source(gym):
