@@ -109,7 +109,7 @@ def flag_mismatched_ids(
             obligation,
             f"its IDs and those in the list {obligation.value} differ in punctuation, leading zeros, a prefix, or a"
             " suffix, as in `1.001`, `C01001`, and `C-1001`, so listed people would not be removed. Use the same format"
-            " in the list and in the table.",
+            " in the list and in the table. If IDs have several parts, pad each part to a fixed width in both.",
         )
     _require_kinds_of_list(ids, kinds, value_list, obligation)
     _require_comparable_cells(written, kinds, value_list, obligation)

@@ -202,16 +202,17 @@ def require_allowlisted_columns(
     # Nor can it help if the original values of a replaced column may now have another allowlisted name.
     if replaced := sorted(find_replaced_columns(missing, permitted)):
         text = (
-            f"The source lacks {format_column_names(replaced)}, which the policy protects by name, so a renamed"
-            " column would be sent unchanged. Restore the name, or use the new one in the export's policy entry."
-            " If the source no longer has that data, remove the column from the entry, or add an empty one."
+            f"The source lacks {format_column_names(replaced)}, which the policy protects by name, so those values"
+            " would be sent unchanged under another allowlisted name. Restore the column, or use its new name in the"
+            " export's policy entry. To stop sending that data for good, remove it from the entry and from any layout."
         )
         raise build_unwritable_error("export_not_sendable", text)
 
     if not allows_missing:
         text = (
-            f"The source lacks these allowlisted columns, so the file would too: {format_column_names(missing)}."
-            " If the source no longer has that data, add `--allow-missing-columns`."
+            f"The source lacks these allowlisted columns, so they wouldn't be sent: {format_column_names(missing)}."
+            " After a rename, use the new names in the export's policy entry. If the source no longer has that data,"
+            " add `--allow-missing-columns`."
         )
         raise build_unwritable_error("export_not_sendable", text)
 
@@ -230,7 +231,10 @@ def require_layout_columns(
         if source is not None:
             continue
         if not permitted.filter_allowed_columns([entry.column]):
-            problem = "which the policy doesn't allow. Remove it from the layout, or add it to `keep`"
+            problem = "which the policy doesn't allow. Remove it from the layout"
+            # Nobody can review the values of a column that the source lacks.
+            if find_matching_columns(names, entry.column):
+                problem += ", or add it to `keep` if it may be sent unchanged"
         elif find_matching_columns(names, entry.column):
             problem = "which matches several columns. Spell it as the source does"
         elif not allows_missing:

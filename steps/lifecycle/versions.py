@@ -200,7 +200,7 @@ def _send_person_index(version: NewVersion) -> None:
         reasons = [f"the upload of its index failed: {format_clause(exc.message)}"]
     if reasons:
         client.warn(
-            f"`comity why --subject` will report this version of {version.slot.describe()} as not searched,"
+            f"`comity why --subject` may report this version of {version.slot.describe()} as not searched,"
             f" because {reasons[0]}."
         )
 
