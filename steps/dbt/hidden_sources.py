@@ -45,6 +45,7 @@ def describe_hidden_source(node: Any, source: Any) -> CodedReason:
     call = f"source({source.source_name!r}, {source.name!r})"
     message = (
         f"{node.name} calls `{call}` where dbt can't see it while parsing, so its record would omit that input. Add"
-        f" this line to the top of the model: `-- depends_on: {{{{ {call} }}}}`"
+        f" this line to the top of the model: `-- depends_on: {{{{ {call} }}}}`. If the source is the model's own"
+        " table, use `{{ this }}` instead."
     )
     return CodedReason("input_without_lineage", message=message)

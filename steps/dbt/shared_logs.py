@@ -34,7 +34,9 @@ class SharedLogs:
 
     def is_unread_by_model(self, model: DbtModel, table: str) -> bool:
         """Check whether hooks write a table, and a model's query doesn't read it, even through views."""
-        return model.kind == "sql" and self._is_unread(model, model.node.compiled_code or "", table)
+        # A Python model's compiled code lists all of its dependencies.
+        code = model.node.raw_code if model.kind == "python" else getattr(model.node, "compiled_code", "")
+        return self._is_unread(model, code or "", table)
 
     def is_unread_by_view(self, adapter: Any, key: str, table: str) -> bool:
         """Check the same for the query that the database stores for a view."""
@@ -48,7 +50,9 @@ class SharedLogs:
         for reader, sql in pending:
             # Python, Jinja, and functions can read a table that the SQL doesn't name.
             parents = set(self._manifest.nodes[reader].depends_on.nodes)
-            if reader in self._untraced.inputs or not parents.isdisjoint(self._manifest.functions):
+            if not parents.isdisjoint(self._manifest.functions):
+                return False
+            if reader in self._untraced.inputs and self._untraced.may_read(reader, table):
                 return False
 
             # Without the SQL, as for a microbatch model, every dependency counts.

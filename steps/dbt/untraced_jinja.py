@@ -17,6 +17,10 @@ _SQL_COMMENT: Final = re.compile(r"--[^\n]*|/\*.*?\*/", re.DOTALL)
 _STRING: Final = re.compile(r"""'[^']*'|"[^"]*\"""")
 _CALL: Final = re.compile(r"""(?:dispatch\(\s*['"](?=\w+['"])|\b(?=\w+\s*\())(\w+)""")
 _FETCH: Final = re.compile(r"\b(?:run_query|load_result|adapter\.execute)\s*\(")
+_COMPUTED_REFERENCE: Final = re.compile(
+    r"""\bref\b(?!\s*\(\s*(?:'\w+'|"\w+")\s*\))|\b(?:var|graph|context|render)\b"""
+)
+"""Matches a `ref` to anything but one literal name, and whatever can contain or run such a call."""
 _CATALOG: Final = re.compile(r"\b(?:information_schema|pg_catalog|describe|show\s+columns)\b", re.IGNORECASE)
 _METADATA_MACROS: Final = {"get_intervals_between", "get_relations_by_pattern", "get_relations_by_prefix"}
 """The macros of dbt_utils that fetch only a number of days or the names of tables."""
@@ -44,6 +48,12 @@ def fetches_values(code: str) -> bool:
     if fetches != 1:
         return fetches > 1
     return not _CATALOG.search(_SQL_COMMENT.sub(" ", _JINJA_COMMENT.sub(" ", code)))
+
+
+@cache
+def may_compute_reference(code: str) -> bool:
+    """Check whether a template may refer to a table whose name it doesn't contain."""
+    return bool(_COMPUTED_REFERENCE.search(_join_tags(code)))
 
 
 @cache

@@ -12,11 +12,13 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
+from functools import cached_property
 from typing import Any, Final
 
 from comity.libraries.sql_tracing.columns import PLACEHOLDER_PREFIX
 from comity.libraries.sql_tracing.dbt_forecast import replace_references
 from comity.libraries.sql_tracing.dbt_manifest import find_dbt_ancestors
+from comity.libraries.sql_tracing.dbt_own_sources import find_own_sources
 from comity.steps.dbt.hook_sql import (
     HookTarget,
     find_hook_targets,
@@ -26,7 +28,13 @@ from comity.steps.dbt.hook_sql import (
     may_write,
 )
 from comity.steps.dbt.python_writes import list_python_statements
-from comity.steps.dbt.untraced_jinja import JINJA, changes_rows, fetches_values, list_calls
+from comity.steps.dbt.untraced_jinja import (
+    JINJA,
+    changes_rows,
+    fetches_values,
+    list_calls,
+    may_compute_reference,
+)
 
 UNTRACED_CODE: Final = "a Python model, function, hook, macro, or custom materialization"
 _PARENT_ADAPTERS: Final = {"redshift": "postgres", "databricks": "spark"}
@@ -97,6 +105,8 @@ class UntracedModels:
         """The same as `inputs` for what hooks create outside the project, such as temporary tables, by name."""
         self._stored = set[str]()
         """The nodes whose values hooks may have stored in variables or files."""
+        self._hooked = set[str]()
+        """The nodes that can get values from a hook, including their own."""
 
         functions: dict[str, Any] = manifest.get("functions") or {}
         for key, node in functions.items():
@@ -115,14 +125,49 @@ class UntracedModels:
             if key in self.tables:
                 self.shared.add(key)
                 self._add(key, self.tables.keys() & readable)
+        self._hooked |= self.shared
 
     def list_inputs(self, keys: Iterable[str]) -> set[str]:
         """Return the nodes that the untraced code of some nodes can read."""
         return set[str]().union(*(self.inputs.get(key, ()) for key in keys))
 
+    def list_upstream(self, key: str) -> set[str]:
+        """Return a node and its ancestors, except a table that hooks only write, such as a shared log."""
+        return find_dbt_ancestors(self._graph_of_reads, [key])
+
+    def may_read(self, key: str, table: str) -> bool:
+        """Check whether a table's rows may reach a node, through its own code, its hooks, or its ancestors."""
+        return key in self._hooked or self._may_name(key, table) or table in self.list_upstream(key)
+
+    @cached_property
+    def _graph_of_reads(self) -> dict[str, Any]:
+        nodes = dict(self._manifest["nodes"])
+        own = find_own_sources(self._manifest)
+        for key in (self.tables.keys() & nodes.keys()) - self._hooked:
+            parents = set(nodes[key]["depends_on"].get("nodes", ()))
+            written = parents.intersection(self.hook_targets).difference(map(own.get, parents))
+            if unread := {table for table in written if not self._may_name(key, table)}:
+                nodes[key] = {"depends_on": {"nodes": parents - unread}}
+        return {**self._manifest, "nodes": nodes}
+
+    def _may_name(self, key: str, table: str) -> bool:
+        """Check whether the code that builds a node, apart from its hooks, may refer to a table."""
+        node = self.tables[key]
+        code = node["raw_code"]
+        for hook in _list_hooks(node):
+            code = code.replace(hook, "")
+        texts = [code, *self._list_custom_macros(list_calls(code))]
+        texts += self._list_materialization_code(node["config"]) + self._list_strategy_code(node["config"])
+        return any(map(may_compute_reference, texts)) or table in self._find_mentioned_tables(" ".join(texts))
+
     def _add(self, key: str, readable: set[str]) -> None:
         if readable:
             self.inputs[key] |= readable
+
+    def _add_hooked(self, key: str, readable: set[str]) -> None:
+        self._add(key, readable)
+        if readable:
+            self._hooked.add(key)
 
     def _find_mentioned_tables(self, code: str) -> set[str]:
         return set[str]().union(*(self._by_name.get(word, ()) for word in list_words(code)))
@@ -171,12 +216,15 @@ class UntracedModels:
         texts = [code, *self._list_custom_macros(list_calls(code))]
         if any(map(fetches_values, texts)):
             self._add(node["unique_id"], self._list_readable(node, " ".join(texts)))
-        prefix = f"materialization_{node['config'].get('materialized')}"
-        texts = self._list_custom_macros({f"{prefix}_{adapter}" for adapter in self._adapters})
+        texts = self._list_materialization_code(node["config"])
         if any(map(changes_rows, texts)):
             self._add(node["unique_id"], self._list_readable(node, " ".join(texts)))
         if texts := self._list_strategy_code(node["config"]):
             self._add(node["unique_id"], self._list_readable(node, " ".join(texts)))
+
+    def _list_materialization_code(self, config: Any) -> list[str]:
+        prefix = f"materialization_{config.get('materialized')}"
+        return self._list_custom_macros({f"{prefix}_{adapter}" for adapter in self._adapters})
 
     def _list_strategy_code(self, config: Any) -> list[str]:
         """Return the project's own code with which an incremental model or a snapshot stores its new rows."""
@@ -204,7 +252,7 @@ class UntracedModels:
         if is_stored:
             self._stored |= readable
             if hook in _list_hooks(node, kinds=("pre-hook",)) and _is_table(node):
-                self._add(node["unique_id"], readable)
+                self._add_hooked(node["unique_id"], readable)
         for target in set(targets):
             if _COMPUTED in target.name:
                 written = {node["unique_id"], *self._find_mentioned_tables(code)}
@@ -216,7 +264,7 @@ class UntracedModels:
                 self._created[target.name] |= readable
             self.shared |= written - {node["unique_id"]}
             for key in written:
-                self._add(key, readable)
+                self._add_hooked(key, readable)
                 if target.renamed:
                     self.renamed[key].add(target.renamed)
 
@@ -230,9 +278,9 @@ class UntracedModels:
             if node["unique_id"] in self.inputs:
                 code = " ".join([code, *_list_hooks(node)])
             if _STORED_VALUE.search(code):
-                self._add(node["unique_id"], self._stored)
+                self._add_hooked(node["unique_id"], self._stored)
             for name in self._created.keys() & list_words(code):
-                self._add(node["unique_id"], self._created[name])
+                self._add_hooked(node["unique_id"], self._created[name])
 
 
 def _is_table(node: Any) -> bool:

@@ -79,7 +79,7 @@ class UntracedValues:
         return {key: sorted(inputs) for key, inputs in targets if not inputs.issubset(known.get(key, ()))}
 
     def _list_upstream(self, key: str) -> set[str]:
-        return find_dbt_ancestors(self._manifest.flat_graph, [key])
+        return self._untraced.list_upstream(key)
 
     def _find_readable(self, model: DbtModel) -> set[str]:
         """Return the nodes whose values may have reached a model's query or table without being traced."""

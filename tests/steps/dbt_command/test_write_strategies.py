@@ -105,3 +105,48 @@ def test_view_that_shows_a_shared_log_cannot_be_read_after_a_hook_has_written_it
     shop.dbt("build", "--select", "second", "third").expect(1)
 
     assert not shop.query("from information_schema.tables where table_name = 'third'")
+
+
+def test_snapshot_and_untraced_code_can_log_to_a_shared_model(shop):
+    shop.start(policy=POLICY)
+    shop.write("macros", strategies=MACROS)
+    count = "{{ run_query('select count(*) from ' ~ ref('first')).rows[0][0] if execute else ref('first') }}"
+    shop.write(
+        audit_log="{{ config(materialized='table') }} select 0 as entry",
+        first=LOG.replace("table", "view") + "select 1 as x",
+        reloaded=LOG.replace("table", "reload") + select("first"),
+        fetched=f"{LOG}select {count} as total",
+    )
+    (shop.folder / "models/frame.py").write_text("def model(dbt, session):\n    return dbt.ref('first')\n")
+    query = select("first", unique_key="x", strategy="check", check_cols="all")
+    shop.write("snapshots", history=f"{{% snapshot history %}}{query}{{% endsnapshot %}}")
+
+    shop.dbt("build").expect(0, reloaded="success", fetched="success", frame="success", history="success")
+
+
+@pytest.mark.parametrize("table", ["ref('audit_log')", "ref('audit' ~ '_log')"])
+def test_jinja_cannot_fetch_from_a_shared_log_that_a_hook_has_written(shop, table):
+    shop.start(policy=POLICY)
+    count = f"{{{{ run_query('select count(*) from ' ~ {table}).rows[0][0] if execute else 0 }}}}"
+    shop.write(
+        audit_log="{{ config(materialized='table') }} select 0 as entry",
+        first=f"{LOG}select 1 as x",
+        fetched=f"{LOG}select {count} as total from {{{{ ref('first') }}}}",
+    )
+
+    shop.dbt("build").expect(1, first="success", fetched="error")
+
+
+def test_shared_log_does_not_pass_classes_between_its_writers(shop):
+    shop.start(policy=POLICY)
+    plans = "['free', 'team', 'enterprise'][i % 3 + 1]"
+    shop.write(
+        audit_log="{{ config(materialized='table') }} select 0 as entry",
+        members=f"{LOG}select 'Zorb' || md5(i::text) as surname, {plans} as plan from range(60) t(i)",
+        other=LOG + "select surname as plan from {{ ref('members') }}",
+        tiers=LOG + "select plan as tier from {{ ref('members') }}",
+        feed=LOG + "select tier as plan from {{ ref('tiers') }}",
+    )
+
+    shop.dbt("build").expect(0)
+    shop.dbt("build").expect(0)
