@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 LOST_ROWS_CAUSE: Final = CodedReason(
     "columns_undeclared",
     message=(
-        "The table has rows that no record in the node's backup describes, such as those of a later build or a hook."
+        "The table has rows that a hook wrote, or that were built after the node's backup, possibly with different SQL."
         " The restored node has no record of those rows' classes. Run dbt with --full-refresh, or"
         " drop the table if it is a snapshot or has full_refresh=false. To keep the rows instead, classify their"
         " columns in the policy, and build the model once with govern(defs, unbound_reads='allow') or"
