@@ -181,14 +181,12 @@ def require_csv_types(schema: Any, permitted: PermittedOutput) -> None:
             )
 
 
-def require_allowlisted_columns(
-    names: list[str], permitted: PermittedOutput, *, allows_missing: bool
-) -> None:
-    """Refuse a source that lacks an allowlisted column, because the recipient would silently lose that column."""
+def check_allowlisted_columns(names: list[str], permitted: PermittedOutput, *, allows_missing: bool) -> str:
+    """Refuse a source that lacks an allowlisted column, or return a warning if that is allowed."""
     present = set(filter_listed_columns(permitted.columns, names))
     missing = [name for name in permitted.columns if name not in present]
     if not missing:
-        return
+        return ""
 
     # The option can't help if a row filter needs one of the columns.
     for obligation in parse_column_obligations(permitted.obligations, names):
@@ -203,18 +201,19 @@ def require_allowlisted_columns(
     if replaced := sorted(find_replaced_columns(missing, permitted)):
         text = (
             f"The source lacks {format_column_names(replaced)}, which the policy protects by name, so those values"
-            " would be sent unchanged under another allowlisted name. Restore the column, or use its new name in the"
+            " could be sent unchanged under another allowlisted name. Restore the column, or use its new name in the"
             " export's policy entry. To stop sending that data for good, remove it from the entry and from any layout."
         )
         raise build_unwritable_error("export_not_sendable", text)
 
-    if not allows_missing:
-        text = (
-            f"The source lacks these allowlisted columns, so they wouldn't be sent: {format_column_names(missing)}."
-            " After a rename, use the new names in the export's policy entry. If the source no longer has that data,"
-            " add `--allow-missing-columns`."
-        )
-        raise build_unwritable_error("export_not_sendable", text)
+    text = f"The source lacks these allowlisted columns: {format_column_names(missing)}."
+    if allows_missing:
+        return text
+    text += (
+        " After a rename, use the new names in the export's policy entry. To send the file without these columns, or"
+        " any others that go missing, add `--allow-missing-columns`."
+    )
+    raise build_unwritable_error("export_not_sendable", text)
 
 
 def require_layout_columns(
@@ -231,7 +230,9 @@ def require_layout_columns(
         if source is not None:
             continue
         if not permitted.filter_allowed_columns([entry.column]):
-            problem = "which the policy doesn't allow. Remove it from the layout"
+            problem = (
+                "which the policy doesn't allow. After a rename, use the new name there. Otherwise, remove it"
+            )
             # Nobody can review the values of a column that the source lacks.
             if find_matching_columns(names, entry.column):
                 problem += ", or add it to `keep` if it may be sent unchanged"
@@ -247,5 +248,5 @@ def require_layout_columns(
         raise build_unwritable_error(
             "export_not_sendable",
             f"The layout has no place for these allowlisted columns: {format_column_names(unlisted)}. Add them to"
-            " the layout's columns, or remove them from `keep`.",
+            " the layout's columns, or remove them from the export's policy entry.",
         )

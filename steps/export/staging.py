@@ -182,7 +182,11 @@ class ExportLocation(StagedLocation):
         if self._file_format == "csv":
             mistakes.require_csv_types(sample.schema, permitted)
         allows_missing = self._expected.allows_missing_columns
-        mistakes.require_allowlisted_columns(sample.column_names, permitted, allows_missing=allows_missing)
+        warning = mistakes.check_allowlisted_columns(
+            sample.column_names, permitted, allows_missing=allows_missing
+        )
+        if warning:
+            lifecycle.client.warn(warning)
         mistakes.require_layout_columns(
             self.writer.layout, sample.column_names, permitted, allows_missing=allows_missing
         )

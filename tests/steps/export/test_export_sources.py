@@ -189,7 +189,16 @@ def test_renamed_pseudonymized_column_is_refused_although_columns_may_be_missing
     assert codes == ["export_not_sendable"]
 
     pd.DataFrame({"id": range(60)}).to_parquet("stored.parquet")
-    assert shop.export("--allow-missing-columns", source="stored.parquet")["outcome"] == "delivered"
+    output = shop.node.run_for_output(
+        "export",
+        "exports/vendor",
+        "--from",
+        "stored.parquet",
+        "--to",
+        "vendor.csv",
+        "--allow-missing-columns",
+    )
+    assert "region" in output
 
 
 def test_copies_at_the_end_of_a_sorted_table_are_refused(shop):

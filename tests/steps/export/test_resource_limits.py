@@ -46,6 +46,6 @@ def test_checks_of_many_columns_take_linear_time():
 
     started = time.thread_time()
     mistakes.require_csv_types(table.schema, permitted)
-    mistakes.require_allowlisted_columns(names, permitted)
+    mistakes.check_allowlisted_columns(names, permitted, allows_missing=False)
     scanner.add_batch(table)
     assert time.thread_time() - started < CHECKS_CPU_S_MAX
