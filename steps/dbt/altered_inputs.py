@@ -41,7 +41,9 @@ def require_unaltered_inputs(
         if content is None or content.digest == writes[0].digest:
             continue
         writer = _describe_writer(manifest.nodes.get(earlier[0].writer))
-        problem = f"{writer} has changed {node.name}, so no record describes the rows that this model reads."
+        problem = (
+            f"{writer} has changed {node.name}, so no record describes the rows that this model may read."
+        )
         fix = f"Move the statement into the `post_hook` of {node.name}, and build both models."
         fix += (
             " If the table is a shared log, create it in an `on-run-start` hook, and write it without `ref`."

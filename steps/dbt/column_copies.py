@@ -35,6 +35,10 @@ DISTINCT_VALUES_MAX: Final = 10_000_000
 _DATE: Final = re.compile(r"\d{4}-\d\d-\d\d")
 _MIDNIGHT: Final = r"^(\d{4}-\d\d-\d\d)[ T]00:00:00(?:\.0+)? ?(?:Z|UTC|[-+]\d\d(?::?\d\d)?)?$"
 _NOTHING_TO_SPLIT: Final = r"^(?:[A-Za-z]*|[-+:. 0-9]*)$"
+_THREE_WORDS: Final = r"\S\s+\S+\s+\S"
+_PUNCTUATION: Final = ",.;:!?()\"'"
+_PHRASE_WORDS_MAX: Final = 3
+_PHRASE_BATCH_ROWS: Final = 1_000
 _WORD: Final = re.compile(r"[^\W\d_]{2,}")
 
 
@@ -96,7 +100,7 @@ def _fetch_values(
     cells = pa.chunked_array(chunks, pa.large_string())
     # pandas turns a date into a timestamp at midnight.
     cells = pc.replace_substring_regex(cells, _MIDNIGHT, r"\1") if _has_dates(cells) else cells
-    return pa.chunked_array([*chunks, _split_words(cells)]) if with_words else cells
+    return pa.chunked_array([*chunks, _split_words(cells), *_iter_phrases(cells)]) if with_words else cells
 
 
 def _has_dates(cells: Any) -> bool:
@@ -114,9 +118,40 @@ def _split_words(cells: Any) -> Any:
     for value in first.to_pylist():
         words += (word for word in _WORD.findall(value) if word != value)
         # A user name or a hyphenated name has more than letters.
-        tokens = (token.strip(",.;:!?()\"'") for token in value.split())
+        tokens = (token.strip(_PUNCTUATION) for token in value.split())
         words += (token for token in tokens if token != value and not token.isalpha() and _WORD.search(token))
     return pa.array(words, pa.large_string())
+
+
+def _iter_phrases(cells: Any) -> Iterator[Any]:
+    """Yield arrays of the consecutive words in a column's first values, such as the full name in a greeting."""
+    from comity.steps.tables.arrow import pa, pc
+
+    first = cells[:ORDERED_ROWS_MAX].drop_null()
+    first = first.filter(pc.match_substring_regex(first, _THREE_WORDS))
+    space = pa.scalar(" ", pa.large_string())
+    for start in range(0, len(first), _PHRASE_BATCH_ROWS):
+        lists = pc.utf8_split_whitespace(first[start : start + _PHRASE_BATCH_ROWS].combine_chunks())
+        words = pc.utf8_trim(pc.list_flatten(lists), _PUNCTUATION)
+        rows = pc.list_parent_indices(lists)
+        phrases = words
+        # Each pass appends the next word, and then drops the phrases that span two values.
+        for added in range(1, _PHRASE_WORDS_MAX):
+            phrases = pc.binary_join_element_wise(phrases[:-1], words[added:], space)
+            yield phrases.filter(pc.equal(rows[:-added], rows[added:]))
+
+
+def _find_shared_phrases(cells: Any, sources: list[InputColumn]) -> Any:
+    """Return only the phrases that some source contains, so that the surrounding text doesn't dilute the match."""
+    from comity.steps.tables.arrow import pa
+    from comity.steps.tables.column_values import hash_strings, normalize_to_strings
+
+    shared: list[Any] = []
+    for phrases in _iter_phrases(cells):
+        texts = normalize_to_strings(pa.chunked_array([phrases]))
+        hashes = hash_strings(texts)
+        shared += (texts.filter(source.contains_hashes(hashes)) for source in sources)
+    return pa.chunked_array(shared, pa.large_string())
 
 
 def open_column(
@@ -202,7 +237,7 @@ def find_copies(engine: Engine, rows: str, names: list[str], inputs: list[InputC
         cells = _fetch_values(engine, rows, name)
         # Counts and labels often coincide with personal values, but a whole column of dates rarely does.
         has_dates = _has_dates(cells)
-        for values in (cells, _split_words(cells)):
+        for values in (cells, _split_words(cells), _find_shared_phrases(cells, sources)):
             for match in _match_values(name, values, inputs, sources):
                 if match.extent != "doubtful" or has_dates:
                     reasons.setdefault(name, f"has values from `{match.source.name}` in {match.source.asset}")

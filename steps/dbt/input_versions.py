@@ -25,6 +25,7 @@ from comity.steps.dbt.changed_views import (
     measure_changed_views,
 )
 from comity.steps.dbt.model import DbtModel
+from comity.steps.dbt.named_tables import NamedTables
 from comity.steps.dbt.plan import DbtPlan
 from comity.steps.dbt.record_comparison import Comparison, compare_with_record
 from comity.steps.dbt.relation_content import hash_model_table
@@ -51,7 +52,8 @@ class InputVersions:
         self._earlier: dict[str, list[InputSpec]] | None = None
         self._digests: dict[str, str] = {}
         self._comparisons: dict[str, Comparison] = {}
-        self._logs = SharedLogs(manifest)
+        self._tables = NamedTables(plan, manifest)
+        self._logs = SharedLogs(manifest, self._tables)
         self._ids = {name: key for key, name in plan.names.items()}
 
     def list_earlier_versions(self) -> list[InputSpec]:
@@ -64,6 +66,7 @@ class InputVersions:
         Raises:
             `UnwritableError`: if no record describes a table that the model reads.
         """
+        self._tables.require_declared(model)
         warnings: dict[str, str] = {}
         permitted = self._plan.models.get(model.id)
         is_exported = permitted is not None and permitted.export is not None
@@ -128,9 +131,10 @@ class InputVersions:
         return recordable
 
     def predict_start(self, model: DbtModel) -> None:
-        """In audit mode, raise `UnwritableError` if the node would refuse a model's inputs when the step starts."""
+        """In audit mode, raise `UnwritableError` if a model's inputs would be refused before any of them is read."""
         if self._manifest is None:
             return
+        self._tables.require_declared(model)
         for parent, relation, _ in iter_read_relations(model.adapter, self._manifest, model.node):
             node = self._manifest.nodes.get(parent)
             if node is None or parent in self._plan.models:

@@ -8,9 +8,10 @@ from __future__ import annotations
 from functools import cached_property
 from typing import Any
 
-from comity.steps.dbt.hook_sql import list_words
+from comity.steps.dbt.hook_sql import split_statements
 from comity.steps.dbt.internals import describe_manifest
 from comity.steps.dbt.model import DbtModel
+from comity.steps.dbt.named_tables import NamedTables
 from comity.steps.dbt.stored_views import read_view_definition
 from comity.steps.dbt.untraced_models import UntracedModels
 
@@ -18,19 +19,13 @@ from comity.steps.dbt.untraced_models import UntracedModels
 class SharedLogs:
     """The tables that one project's hooks write. dbt's threads can share an instance."""
 
-    def __init__(self, manifest: Any) -> None:
+    def __init__(self, manifest: Any, tables: NamedTables) -> None:
         self._manifest = manifest
+        self._tables = tables
 
     @cached_property
     def _untraced(self) -> UntracedModels:
         return UntracedModels(describe_manifest(self._manifest))
-
-    @cached_property
-    def _names(self) -> dict[str, set[str]]:
-        """The words in the name of each table and view."""
-        nodes = self._manifest.nodes.values()
-        stored = [node for node in nodes if node.is_refable and not node.is_ephemeral_model]
-        return {node.unique_id: set(list_words(node.alias)) for node in stored}
 
     def is_unread_by_model(self, model: DbtModel, table: str) -> bool:
         """Check whether hooks write a table, and a model's query doesn't read it, even through views."""
@@ -56,8 +51,7 @@ class SharedLogs:
                 return False
 
             # Without the SQL, as for a microbatch model, every dependency counts.
-            words = set(list_words(sql))
-            read = {key for key, name in self._names.items() if name <= words} if words else parents
+            read = self._find_mentioned(model, sql, table) if sql else parents
             if table in read:
                 return False
 
@@ -73,6 +67,14 @@ class SharedLogs:
                 if found not in pending:
                     pending.append(found)
         return True
+
+    def _find_mentioned(self, model: DbtModel, sql: str, table: str) -> set[str]:
+        mentioned = self._tables.find_mentioned(sql)
+        if table not in mentioned or model.kind == "python":
+            return mentioned
+        # The name may be only in a comment.
+        statements = split_statements(sql, model.adapter.type())
+        return self._tables.find_mentioned(" ".join(statements)) if statements else mentioned
 
 
 def _read_stored_query(view: DbtModel) -> str:

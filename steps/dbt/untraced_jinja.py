@@ -21,6 +21,11 @@ _COMPUTED_REFERENCE: Final = re.compile(
     r"""\bref\b(?!\s*\(\s*(?:'\w+'|"\w+")\s*\))|\b(?:var|graph|context|render)\b"""
 )
 """Matches a `ref` to anything but one literal name, and whatever can contain or run such a call."""
+_VALUE_VARIABLE: Final = re.compile(
+    r"""((?:[-+*/<>=]|\b(?:between|and|limit|interval|date|timestamp))\s*)['"]?\{\{\s*var\([^()]*\)\s*\}\}""",
+    re.IGNORECASE,
+)
+"""Matches a variable in a place where SQL expects a value, and not a table."""
 _CATALOG: Final = re.compile(r"\b(?:information_schema|pg_catalog|describe|show\s+columns)\b", re.IGNORECASE)
 _METADATA_MACROS: Final = {"get_intervals_between", "get_relations_by_pattern", "get_relations_by_prefix"}
 """The macros of dbt_utils that fetch only a number of days or the names of tables."""
@@ -53,7 +58,7 @@ def fetches_values(code: str) -> bool:
 @cache
 def may_compute_reference(code: str) -> bool:
     """Check whether a template may refer to a table whose name it doesn't contain."""
-    return bool(_COMPUTED_REFERENCE.search(_join_tags(code)))
+    return bool(_COMPUTED_REFERENCE.search(_join_tags(_VALUE_VARIABLE.sub(r"\1", code))))
 
 
 @cache

@@ -7,7 +7,7 @@ are affected, because the rows can outlast the code.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property
@@ -48,6 +48,7 @@ from comity.steps.tables.formats import UnwritableError, as_sentence
 if TYPE_CHECKING:
     from comity.steps.enforcement.copy_matching import InputColumn
 
+_COMPARISON_RETRIES: Final = 5
 _UNCOMPARED: Final = f"depends on {UNTRACED_CODE}, and can't be compared with its personal inputs"
 
 
@@ -171,6 +172,11 @@ class UntracedValues:
         """Return a phrase for each column of a built internal model that needs the class `personal` but lacks it."""
         if permitted.export is not None or not (readable := self.list_compared_inputs(model)):
             return {}
+        return _retry_comparison(lambda: self._compare_internal_model(model, permitted, readable))
+
+    def _compare_internal_model(
+        self, model: DbtModel, permitted: PermittedOutput, readable: set[str]
+    ) -> dict[str, str]:
         with model.read_committed_state():
             names = list_unclassified_columns(model, permitted, self._manifest)
             # A column stays in `reasons` unless a comparison clears it.
@@ -205,9 +211,13 @@ class UntracedValues:
         has_other_values = model.id in self._untraced.inputs or self._may_keep_unrecorded_rows(model)
         if not has_other_values and not model.has_header:
             return None
-        try:
+
+        def compare() -> None:
             with model.read_committed_state():
                 self.require_no_copies(model, permitted, model.stored_rows)
+
+        try:
+            _retry_comparison(compare)
         except UnwritableError as exc:
             return _add_outcome(exc.cause, quarantine_relation(model, permitted, (), should_empty=True))
         return None
@@ -306,6 +316,14 @@ class UntracedValues:
 
 class CopyError(UnwritableError):
     """An export contains the values of a personal column."""
+
+
+def _retry_comparison[T](compare: Callable[[], T]) -> T:
+    """Repeat a comparison if it fails for a temporary reason, as when another thread replaces one of its tables."""
+    for _ in range(_COMPARISON_RETRIES):
+        with suppress(EngineUnavailableError):
+            return compare()
+    return compare()
 
 
 def _find_untraced_copies(

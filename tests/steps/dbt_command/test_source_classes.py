@@ -350,3 +350,33 @@ def test_name_that_is_personal_in_one_input_of_a_python_model_is_harmless_in_ano
     gym.dbt("build").expect(0)
 
     assert "zone" not in gym.node.bridge.find_column_classes(ColumnClassesRequest("between", [])).classes
+
+
+@pytest.mark.parametrize("runner", ["command", "dagster"])
+@pytest.mark.parametrize("table", ["initials", "{{ target.schema }}.{{ var('table', 'INITIALS') }}"])
+def test_export_cannot_depend_on_a_table_that_is_read_without_ref(gym, runner, table):
+    gym.dbt("build").expect(0)
+    query = f"{TABLE}select id, area from {table}"
+    gym.write(between=query, unexported=query, feed=select("between", materialized="table"))
+
+    assert not gym.build(runner)
+
+    assert not has_feed(gym)
+    assert gym.query("select count(*) from unexported") == [(60,)]
+
+
+def test_export_may_name_a_cte_or_an_outside_table_like_a_model(gym):
+    gym.query("create table raw.staged as select 1 as id, 'west' as area")
+    gym.write(feed=f"{TABLE}with initials as (select * from raw.staged) select * from initials")
+
+    gym.dbt("build").expect(0, feed="success")
+
+
+def test_audit_mode_predicts_the_refusal_of_a_table_that_is_read_without_ref(gym):
+    gym.dbt("build").expect(0)
+    gym.write(feed=f"{TABLE}select id, area from initials")
+    gym.node.comity("audit-mode", "start", "*/**")
+
+    gym.dbt("build", "--threads", "1").expect(0)
+
+    assert list_predicted_codes(gym) == ["input_without_lineage"]

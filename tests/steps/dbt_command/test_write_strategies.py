@@ -62,7 +62,7 @@ def test_models_can_log_to_a_shared_model_that_they_do_not_read(shop):
     shop.write(
         audit_log="{{ config(materialized='table') }} select 0 as entry",
         first=f"{LOG}select 1 as x",
-        second=f"{LOG}select * from {{{{ ref('first') }}}}",
+        second=f"{LOG}select * from {{{{ ref('first') }}}} -- Builds are logged in audit_log.",
     )
 
     shop.dbt("build", "--select", "+second").expect(0)
@@ -144,9 +144,25 @@ def test_shared_log_does_not_pass_classes_between_its_writers(shop):
         audit_log="{{ config(materialized='table') }} select 0 as entry",
         members=f"{LOG}select 'Zorb' || md5(i::text) as surname, {plans} as plan from range(60) t(i)",
         other=LOG + "select surname as plan from {{ ref('members') }}",
-        tiers=LOG + "select plan as tier from {{ ref('members') }}",
+        tiers=LOG + "select plan as tier from {{ ref('members') }} where 1 > {{ var('least', 0) }}",
         feed=LOG + "select tier as plan from {{ ref('tiers') }}",
     )
 
     shop.dbt("build").expect(0)
     shop.dbt("build").expect(0)
+
+
+@pytest.mark.parametrize(("logged", "status"), [("surname", "error"), ("'Nobody Special'", "success")])
+def test_name_inside_a_logged_message_cannot_be_exported(shop, logged, status):
+    shop.start(policy=POLICY)
+    message = f"'Newest member: ' || max({logged})"
+    hook = f"insert into {{{{ ref('audit_log') }}}} select {message} from {{{{ this }}}}"
+    shop.write(
+        audit_log="{{ config(materialized='incremental') }} select 'Started' as entry",
+        members=f'{{{{ config(materialized="table", post_hook="{hook}") }}}}'
+        " select 'Elena Quinter' || chr(97 + i::int) as surname from range(20) t(i)",
+        feed="{{ config(materialized='table') }} select entry as plan from {{ ref('audit_log') }}",
+    )
+    shop.dbt("build", "--select", "+members").expect(0)
+
+    assert shop.dbt("build", "--select", "+feed").statuses["feed"] == status
