@@ -48,4 +48,5 @@ def require_unaltered_inputs(
         fix += (
             " If the table is a shared log, create it in an `on-run-start` hook, and write it without `ref`."
         )
+        fix += f" If this model only has a CTE or column named {node.alias}, rename that."
         raise build_unwritable_error("content_changed", problem, fix)

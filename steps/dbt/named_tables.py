@@ -5,15 +5,19 @@ dbt sees no dependency there, so the export would escape that table's classes an
 
 from __future__ import annotations
 
+import re
 from functools import cached_property
-from typing import Any
+from typing import Any, Final
 
 from comity.libraries.sql_tracing.dbt_manifest import find_dbt_ancestors, list_direct_inputs
 from comity.steps.dbt.hook_sql import list_words
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.plan import DbtPlan
 from comity.steps.engines.query_parsing import list_table_names
-from comity.steps.tables.formats import build_unwritable_error
+from comity.steps.tables.formats import UnwritableError, build_unwritable_error
+
+_DYNAMIC_READ: Final = re.compile(r"\bquery(?:_table|_to_xml)?\s*\(\s*['\[]", re.IGNORECASE)
+"""Matches a call that reads the table, or runs the query, that a string specifies."""
 
 
 class NamedTables:
@@ -24,10 +28,13 @@ class NamedTables:
         self._manifest = manifest
 
     @cached_property
-    def _words(self) -> dict[str, set[str]]:
+    def _words(self) -> list[tuple[str, set[str]]]:
+        """Each node's unique ID, paired with the words of its table's name, and with those of its own."""
         nodes = self._manifest.nodes.values()
         stored = [node for node in nodes if node.is_refable and not node.is_ephemeral_model]
-        return {node.unique_id: set(list_words(node.alias)) for node in stored}
+        return [
+            (node.unique_id, set(list_words(name))) for node in stored for name in {node.alias, node.name}
+        ]
 
     @cached_property
     def _exported(self) -> set[str]:
@@ -37,7 +44,7 @@ class NamedTables:
     def find_mentioned(self, sql: str) -> set[str]:
         """Return the unique IDs of the tables whose names occur anywhere in some SQL."""
         words = set(list_words(sql))
-        return {key for key, name in self._words.items() if name <= words}
+        return {key for key, name in self._words if name <= words}
 
     def require_declared(self, model: DbtModel) -> None:
         """Raise `UnwritableError` if a model that feeds an export reads a table on which it doesn't depend."""
@@ -50,20 +57,38 @@ class NamedTables:
         if not (others := self.find_mentioned(sql) - declared):
             return
 
-        # A name can omit its database and schema, so it may also fit a declared input.
+        # Any of them could be in a string that the database runs.
         nodes = self._manifest.nodes
+        candidates = [nodes[key] for key in sorted(others)]
+        if _DYNAMIC_READ.search(sql):
+            raise _build_error(model, f"may read {candidates[0].name}", candidates[0])
+
+        # A table in another schema may be another target's copy, or the deferred table of a declared input.
         inputs = [nodes.get(key) or self._manifest.sources[key] for key in declared]
         for name in sorted(list_table_names(model.engine, sql) or ()):
-            found = [nodes[key] for key in sorted(others) if _has_name(nodes[key], name)]
-            if found and not any(_has_name(node, name) for node in inputs):
-                problem = (
-                    f"{model.node.name} reads {'.'.join(name)} without `ref`, so an export would escape that table's"
-                    " classes and filters."
+            if any(_has_name(node, name) for node in inputs):
+                continue
+            found = [node for node in candidates if _has_name(node, name)]
+            if not any(_has_name(node, name[-1:]) for node in inputs):
+                found += (
+                    node for node in candidates if name[-1].lower() in (node.alias.lower(), node.name.lower())
                 )
-                fix = f"Replace the name with `{{{{ ref({found[0].name!r}) }}}}`."
-                raise build_unwritable_error("input_without_lineage", problem, fix)
+            if found:
+                raise _build_error(model, f"reads {'.'.join(name)}", found[0])
 
 
 def _has_name(node: Any, name: tuple[str, ...]) -> bool:
+    """Check whether a name, which can omit its database and schema, fits a node's table."""
     parts = [str(part).lower() for part in (node.database, node.schema, node.identifier)]
     return parts[-len(name) :] == [part.lower() for part in name]
+
+
+def _build_error(model: DbtModel, read: str, node: Any) -> UnwritableError:
+    problem = (
+        f"{model.node.name} {read} without `ref`, so an export would escape that table's classes and filters."
+    )
+    fix = (
+        f"Replace the name with `{{{{ ref({node.name!r}) }}}}`. If the table has nothing to do with that model, read"
+        " it with `source`."
+    )
+    return build_unwritable_error("input_without_lineage", problem, fix)

@@ -13,7 +13,7 @@ from comity.steps.dbt.hook_sql import guess_effect, list_words
 
 JINJA: Final = re.compile(r"\{\{.*?\}\}|\{%.*?%\}", re.DOTALL)
 _JINJA_COMMENT: Final = re.compile(r"\{#.*?#\}", re.DOTALL)
-_SQL_COMMENT: Final = re.compile(r"--[^\n]*|/\*.*?\*/", re.DOTALL)
+SQL_COMMENT: Final = re.compile(r"--[^\n]*|/\*.*?\*/", re.DOTALL)
 _STRING: Final = re.compile(r"""'[^']*'|"[^"]*\"""")
 _CALL: Final = re.compile(r"""(?:dispatch\(\s*['"](?=\w+['"])|\b(?=\w+\s*\())(\w+)""")
 _FETCH: Final = re.compile(r"\b(?:run_query|load_result|adapter\.execute)\s*\(")
@@ -52,7 +52,7 @@ def fetches_values(code: str) -> bool:
     fetches = len(_FETCH.findall(_join_tags(code)))
     if fetches != 1:
         return fetches > 1
-    return not _CATALOG.search(_SQL_COMMENT.sub(" ", _JINJA_COMMENT.sub(" ", code)))
+    return not _CATALOG.search(SQL_COMMENT.sub(" ", _JINJA_COMMENT.sub(" ", code)))
 
 
 @cache
@@ -65,7 +65,7 @@ def may_compute_reference(code: str) -> bool:
 def changes_rows(code: str) -> bool:
     """Check whether a materialization's statement writes rows, or wraps the model's query, with SQL of its own."""
     code = _JINJA_COMMENT.sub(" ", code)
-    statements = _SQL_COMMENT.sub(" ", JINJA.sub(_replace_tag, code)).split(";")
+    statements = SQL_COMMENT.sub(" ", JINJA.sub(_replace_tag, code)).split(";")
     # Jinja can also build a statement from strings.
     statements += (" ".join(_STRING.findall(tag) + _MODEL_QUERY.findall(tag)) for tag in JINJA.findall(code))
     for words in map(list_words, statements):

@@ -1,7 +1,7 @@
 """Finds the dbt nodes whose values Comity can't trace, because they come from code other than a model's own SQL.
 
-These are Python models, functions, the tables that hooks write, the models whose Jinja fetches values, and those whose
-custom materialization or incremental strategy changes rows.
+These are Python models, functions, the tables that hooks write, the models whose Jinja fetches values or whose SQL
+names another model's table without `ref`, and those whose custom materialization or incremental strategy changes rows.
 
 Only the project's uncompiled code is read, so the result also covers models that the current command doesn't build. It
 errs on the side of too many nodes, which only costs a comparison of values (see `steps/dbt/untraced_values.py`).
@@ -30,6 +30,7 @@ from comity.steps.dbt.hook_sql import (
 from comity.steps.dbt.python_writes import list_python_statements
 from comity.steps.dbt.untraced_jinja import (
     JINJA,
+    SQL_COMMENT,
     changes_rows,
     fetches_values,
     list_calls,
@@ -54,6 +55,9 @@ _VARIABLE: Final = re.compile(r"\{\{-?\s*(?:env_)?var\(.*\}\}", re.DOTALL)
 """Matches a hook whose whole statement is the value of a variable."""
 _STRING: Final = re.compile(r"""'[^']*'|"[^"]*\"""")
 _COMPUTED: Final = f"{PLACEHOLDER_PREFIX}computed"
+_NAMED_TABLE: Final = re.compile(r"""\b(?:from|join)\s+((?:[\w"`]+\.)*)["`]?(\w+)""", re.IGNORECASE)
+"""Matches the qualifiers and the name of a table that a query reads."""
+_CTE: Final = re.compile(r"""\b(\w+)["`]?\s*(?:\([^()]*\)\s*)?\bas\s*(?:materialized\s*)?\(""", re.IGNORECASE)
 _STORED_VALUE: Final = re.compile(
     r"\b(?:getvariable|current_setting|read_\w+|\w+_scan)\s*\(|(?<![\w'%])[$@]\w|\b(?:from|join)\s+'",
     re.IGNORECASE,
@@ -116,6 +120,7 @@ class UntracedModels:
                 self._read_python(node)
             if _is_table(node):
                 self._read_jinja(node)
+                self._read_table_names(node)
             for hook in _list_hooks(node):
                 self._read_hook(node, hook)
         if self._stored or any(self._created.values()):
@@ -221,6 +226,21 @@ class UntracedModels:
             self._add(node["unique_id"], self._list_readable(node, " ".join(texts)))
         if texts := self._list_strategy_code(node["config"]):
             self._add(node["unique_id"], self._list_readable(node, " ".join(texts)))
+
+    def _read_table_names(self, node: Any) -> None:
+        """Add a node whose SQL appears to name the table of another one, on which it doesn't depend."""
+        if node.get("language") != "sql":
+            return
+        sql = SQL_COMMENT.sub(" ", _remove_jinja(node["raw_code"]))
+        ctes = set(_CTE.findall(sql.lower()))
+        named = set[str]()
+        for qualifiers, name in _NAMED_TABLE.findall(sql.lower()):
+            is_reference = qualifiers == f"{PLACEHOLDER_PREFIX}schema."
+            if not is_reference and (qualifiers or name not in ctes):
+                named.update(self._by_name.get(name, ()))
+        named.difference_update([node["unique_id"]], node["depends_on"].get("nodes", ()))
+        if tables := [key for key in named if key in self._manifest["nodes"]]:
+            self._add(node["unique_id"], find_dbt_ancestors(self._manifest, tables))
 
     def _list_materialization_code(self, config: Any) -> list[str]:
         prefix = f"materialization_{config.get('materialized')}"

@@ -98,3 +98,21 @@ def test_hook_that_stores_values_outside_tables_makes_their_readers_untraced(kin
     manifest = {"metadata": {"adapter_type": "duckdb"}, "nodes": nodes, "sources": {}, "macros": {}}
 
     assert UntracedModels(manifest).inputs.keys() == expected
+
+
+@pytest.mark.parametrize(
+    ("code", "expected"),
+    [
+        ("select * from people", True),
+        ('select * from other join {{ target.schema }}."PEOPLE" using (id)', True),
+        ("with people as (select * from prod.people) select * from people", True),
+        ("with people (id) as (select 1) select * from people -- from prod.people", False),
+        ("select * from {{ source('raw', 'people') }}", False),
+    ],
+)
+def test_model_is_untraced_if_it_names_another_without_ref(code, expected):
+    nodes = {"people": build_model("people", "select 1"), "reader": build_model("reader", code)}
+    nodes["reader"]["language"] = "sql"
+    manifest = {"metadata": {"adapter_type": "duckdb"}, "nodes": nodes, "sources": {}, "macros": {}}
+
+    assert UntracedModels(manifest).inputs == ({"reader": {"people"}} if expected else {})

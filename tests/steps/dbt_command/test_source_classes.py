@@ -365,9 +365,31 @@ def test_export_cannot_depend_on_a_table_that_is_read_without_ref(gym, runner, t
     assert gym.query("select count(*) from unexported") == [(60,)]
 
 
-def test_export_may_name_a_cte_or_an_outside_table_like_a_model(gym):
-    gym.query("create table raw.staged as select 1 as id, 'west' as area")
-    gym.write(feed=f"{TABLE}with initials as (select * from raw.staged) select * from initials")
+@pytest.mark.parametrize("table", ["query_table('main.initials')", "raw.initials"])
+def test_export_cannot_read_a_model_through_a_string_or_a_copy(gym, table):
+    gym.dbt("build").expect(0)
+    gym.query("create table raw.initials as from main.initials")
+    gym.write(feed=f"{TABLE}select id, area from {table}")
+
+    gym.dbt("build", "--select", "feed").expect(1, feed="error")
+
+
+def test_table_that_was_read_without_ref_cannot_be_exported_later(gym):
+    gym.write(holders=TABLE + "select id, surname as holder from {{ ref('staged') }}")
+    gym.dbt("build").expect(0)
+    gym.write(between=TABLE + "select id, holder as area from {{ target.schema }}.holders")
+    gym.dbt("build", "--select", "between").expect(0)
+    gym.write(feed=select("between", materialized="table"))
+
+    gym.dbt("build", "--select", "feed").expect(1)
+
+    assert list_personal(gym, "between") == {"area"}
+    assert not has_feed(gym)
+
+
+def test_export_may_name_a_cte_like_a_model_and_read_an_outside_table(gym):
+    gym.query("create table raw.zones as select 1 as id, 'west' as area")
+    gym.write(feed=f"{TABLE}with initials as (select * from raw.zones) select * from initials")
 
     gym.dbt("build").expect(0, feed="success")
 
