@@ -107,6 +107,8 @@ class InputRelation:
     """Whether a `view_source` gap is due to a partitioned source, or a write without a record. Needs `with_gaps`."""
     is_being_written: bool = False
     """Whether a step, which may be the caller, holds a lease to write the asset. Set only if `gaps` has any."""
+    is_superseded: bool = False
+    """Whether dbt has since built a partition of this unpartitioned asset, or the whole of this partitioned one."""
 
     def find_generation(self, relation: Relation) -> int:
         """Return the version that a reader of `relation` can cite, or 0 if there is none."""

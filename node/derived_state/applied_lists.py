@@ -27,6 +27,7 @@ from comity.node.derived_state.filter_lists import (
     list_lists_in_use,
     list_patterns_with_obligations,
 )
+from comity.node.derived_state.mixed_builds import list_other_retained_builds
 from comity.node.derived_state.renamed_tables import RenamedTables
 from comity.node.derived_state.stricter_rules import list_added_obligations
 from comity.node.derived_state.versions import (
@@ -233,6 +234,8 @@ class ListTracer:
                 sources.unknown.update(replace(each, retained_by=table) for each in unknown)
             else:
                 sources.retained.append((core, previous))
+        if version.body.partition or _has_older_rows(version):
+            sources.retained += ((core, other) for other in list_other_retained_builds(core, version))
 
 
 def _has_older_rows(version: Version) -> bool:

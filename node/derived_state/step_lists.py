@@ -24,6 +24,7 @@ from comity.node.derived_state.filter_lists import (
     get_filter_list_ids,
     list_lists_in_use,
 )
+from comity.node.derived_state.mixed_builds import is_built_later, list_other_builds
 from comity.node.derived_state.renamed_tables import list_earlier_export_names, list_unwritten_filtered_tables
 from comity.node.derived_state.salting import PermittedIntent
 from comity.node.derived_state.sealing import iter_permitted_inputs
@@ -413,7 +414,11 @@ class StepLists:
         """Return the lists of the versions that an output replaces, as if it retained their rows."""
         lists: set[AppliedList] = set()
         for partition in self._outputs[table].partitions:
-            for coalition, version in list_latest_versions(self._core, table, partition, self._realm)[:1]:
+            latest = list_latest_versions(self._core, table, partition, self._realm)[:1]
+            for other in list_other_builds(self._core, table, partition, self._realm):
+                if partition or not latest or is_built_later(other, latest[0][1]):
+                    lists |= self._tracer.trace(self._core, other, is_retained=True)
+            for coalition, version in latest:
                 if version.header.realm == self._realm:
                     lists |= self._tracer.trace(coalition, version, is_retained=True)
         return lists

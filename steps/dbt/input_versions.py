@@ -76,6 +76,7 @@ class InputVersions:
                 raise build_unwritable_error("relation_mismatch", problem, "Run dbt without --defer.")
             if parent in self._plan.relations.hook_targets and self._logs.is_unread_by_model(model, parent):
                 continue
+            self._require_latest_build(parent, relation, is_exported=is_exported)
             for recorded in self._plan.inputs.get(parent, ()):
                 if not recorded.is_elsewhere(
                     resolve_attached_relation(model.adapter, relation, recorded.relation)
@@ -108,6 +109,17 @@ class InputVersions:
                 self._require_recorded_sources(model.adapter, parent, is_exported=is_exported)
         self.require_unaltered_parents(model)
         return warnings
+
+    def _require_latest_build(self, parent: str, relation: Relation, *, is_exported: bool) -> None:
+        """Refuse a table that is read by partition but was last built as a whole, or the reverse."""
+        records = self._plan.inputs.get(parent)
+        if not records or self._plan.is_preview or (self._plan.is_waived and not is_exported):
+            return
+        if all(each.is_superseded and not each.is_elsewhere(relation) for each in records):
+            how = "without partitions" if records[0].partition else "by partition"
+            problem = f"{records[0].asset} has been built {how} since the version that this model would cite."
+            fix = f"Build {records[0].asset} again, in the same way as this model reads it."
+            raise build_unwritable_error("content_changed", problem, fix)
 
     def require_unaltered_parents(self, model: DbtModel) -> None:
         """Raise `UnwritableError` if a hook in this step has changed a table that a model reads, even through views."""

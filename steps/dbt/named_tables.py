@@ -88,7 +88,7 @@ def _build_error(model: DbtModel, read: str, node: Any) -> UnwritableError:
         f"{model.node.name} {read} without `ref`, so an export would escape that table's classes and filters."
     )
     fix = (
-        f"Replace the name with `{{{{ ref({node.name!r}) }}}}`. If the table has nothing to do with that model, read"
-        " it with `source`."
+        f"If it is the model {node.name}, replace the name with `{{{{ ref({node.name!r}) }}}}`. Otherwise, read it"
+        " with `source`."
     )
     return build_unwritable_error("input_without_lineage", problem, fix)

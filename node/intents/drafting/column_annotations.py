@@ -229,9 +229,8 @@ def _add_classes_from_retained_rows(
     Rows from the earlier versions may remain in the table, so their classes still apply.
     """
     versions = {item.previous for item in group.items if item.previous is not None}
-    if group.items[0].partition:
-        # All partitions are stored in the same table.
-        versions.update(head.actuation for head in list_effective_heads(core, group.asset))
+    # All partitions are stored in the same table, which a build without partitions adds to as well.
+    versions.update(head.actuation for head in list_effective_heads(core, group.asset))
     older = {
         (state.column_classes, version.body.content.columns)
         for version in core.record_set.get_all(versions, MaterializationRecord)

@@ -1,0 +1,123 @@
+"""Tests a table that Dagster builds by partition, and that `comity dbt` builds as a whole."""
+
+import dagster as dg
+import pandas as pd
+import pytest
+from dagster_dbt import DbtCliResource, dbt_assets
+from dagster_dbt.dbt_manifest import read_manifest_path
+
+import comity
+from dbt_processes import DBT, run_dbt
+from dbt_shop import select
+from study_coalitions import build_policy_toml
+from warehouse_clinic import open_step
+
+pytestmark = pytest.mark.slow
+
+CLASSES = '[column_classes]\npersonal = ["email"]\n'
+ENTRIES = {"*/feed": 'outgoing\nkeep = ["id", "segment"]', "*/**": "internal"}
+LOCAL_PART = "split_part(email, '@', 1)"
+
+
+def write_daily(shop, segment, source="customers"):
+    query = f"select id, {segment} as segment from {{{{ ref('{source}') }}}}"
+    shop.write(daily="{{ config(materialized='incremental') }} " + query)
+
+
+def materialize(shop, name, partition=None):
+    """Build one model under Dagster, where only `daily` has partitions, and return whether that succeeded."""
+    run_dbt([DBT, "parse", "--quiet"], shop.folder).check_returncode()
+    read_manifest_path.cache_clear()
+    manifest = shop.folder / "target/manifest.json"
+
+    @dbt_assets(manifest=manifest, select="daily", partitions_def=dg.StaticPartitionsDefinition(["mon"]))
+    def days(context: dg.AssetExecutionContext, dbt: DbtCliResource):
+        yield from dbt.cli(["build"], context=context).stream()
+
+    @dbt_assets(manifest=manifest, exclude="daily")
+    def others(context: dg.AssetExecutionContext, dbt: DbtCliResource):
+        yield from dbt.cli(["build"], context=context).stream()
+
+    resource = DbtCliResource(project_dir=shop.folder, dbt_executable=DBT)
+    job = shop.govern(dg.Definitions(assets=[days, others], resources={"dbt": resource}))
+    selection = [dg.AssetKey(name)]
+    return job.execute_in_process(
+        asset_selection=selection, partition_key=partition, raise_on_error=False
+    ).success
+
+
+@pytest.fixture
+def daily(shop):
+    shop.start(policy=build_policy_toml(ENTRIES, more=CLASSES))
+    shop.write(feed=select("daily", materialized="table"))
+    write_daily(shop, "region")
+    shop.dbt("seed").expect(0)
+    return shop
+
+
+def test_rows_of_a_partition_keep_their_classes_in_a_later_unpartitioned_build(daily):
+    write_daily(daily, LOCAL_PART)
+    assert materialize(daily, "daily", "mon")
+    write_daily(daily, "region")
+
+    daily.dbt("build", "--select", "daily+").expect(1, daily="success", feed="error")
+
+
+def test_command_cannot_export_the_rows_of_a_later_partition(daily):
+    daily.dbt("build", "--select", "daily").expect(0)
+    write_daily(daily, LOCAL_PART)
+    assert materialize(daily, "daily", "mon")
+    write_daily(daily, "region")
+
+    daily.dbt("build", "--select", "feed").expect(1)
+
+
+def test_reader_of_partitions_cannot_export_the_rows_of_a_later_unpartitioned_build(daily):
+    assert materialize(daily, "daily", "mon")
+    assert materialize(daily, "feed")
+    write_daily(daily, LOCAL_PART)
+    daily.dbt("build", "--select", "daily").expect(0)
+
+    assert not materialize(daily, "feed")
+
+    assert daily.query("select count(*) from feed") == [(3,)]
+
+
+def write_list(shop, *ids):
+    with open_step(shop.node, outputs=[comity.Asset("people", subject="id")]) as step:
+        step.write("people", pd.DataFrame({"id": list(ids)}))
+
+
+@pytest.fixture
+def filtered(shop, tmp_path, monkeypatch):
+    monkeypatch.setenv("COMITY_STORE", str(tmp_path / "data"))
+    entries = {"*/filtered": 'internal\nwithout_listed = { id = "people" }', **ENTRIES}
+    shop.start(policy=build_policy_toml(entries))
+    shop.write(filtered=select("customers", materialized="table"), feed=select("daily", materialized="table"))
+    write_daily(shop, "region", "filtered")
+    write_list(shop, 9)
+    shop.dbt("build", "--select", "+filtered").expect(0)
+    return shop
+
+
+def test_rows_of_a_partition_count_as_filtered_with_an_earlier_list(filtered):
+    assert materialize(filtered, "daily", "mon")
+    write_list(filtered, 9, 1)
+
+    filtered.dbt("build", "--select", "filtered+").expect(1, daily="success", feed="error")
+    filtered.dbt("build", "--select", "feed").expect(1)
+    filtered.dbt("build", "--select", "daily+", "--full-refresh").expect(0)
+    filtered.dbt("build", "--select", "daily+").expect(0)
+
+    assert filtered.query("select distinct id from feed") == [(2,), (3,)]
+
+
+def test_rows_of_an_unpartitioned_build_count_as_filtered_with_an_earlier_list(filtered):
+    filtered.dbt("build", "--select", "daily").expect(0)
+    assert materialize(filtered, "daily", "mon")
+    assert materialize(filtered, "feed")
+    write_list(filtered, 9, 1)
+    filtered.dbt("build", "--select", "filtered").expect(0)
+    assert materialize(filtered, "daily", "mon")
+
+    assert not materialize(filtered, "feed")
