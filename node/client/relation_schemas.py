@@ -108,7 +108,10 @@ class InputRelation:
     is_being_written: bool = False
     """Whether a step, which may be the caller, holds a lease to write the asset. Set only if `gaps` has any."""
     is_superseded: bool = False
-    """Whether dbt has since built a partition of this unpartitioned asset, or the whole of this partitioned one."""
+    """Whether dbt has since written the table under a record that this one can't stand in for.
+
+    That is a partition of an unpartitioned version, the reverse, or another partition with additional column classes.
+    """
 
     def find_generation(self, relation: Relation) -> int:
         """Return the version that a reader of `relation` can cite, or 0 if there is none."""

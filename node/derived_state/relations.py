@@ -32,7 +32,7 @@ from comity.node.derived_state.assets import require_governance, resolve_asset_i
 from comity.node.derived_state.automation_credentials import find_preview_credential, get_default_environment
 from comity.node.derived_state.export_entries import is_explicit_export_decision, is_export_entry, is_retired
 from comity.node.derived_state.exports import has_exact_entry
-from comity.node.derived_state.mixed_builds import is_superseded
+from comity.node.derived_state.mixed_builds import LaterBuilds
 from comity.node.derived_state.record_gaps import (
     find_declared_sources,
     find_record_gaps,
@@ -90,6 +90,7 @@ class RelationIndex:
         self._core = core
         self._realm = realm
         self._versions: dict[bytes, ReplacedVersion | None] = {}
+        self._later_builds = LaterBuilds()
 
     @cached_property
     def _builds(self) -> defaultdict[str, dict[RelationRow, RelationBuild]]:
@@ -225,7 +226,7 @@ class RelationIndex:
             gaps=[gap.kind for gap in find_record_gaps(*latest.records[0])] if with_gaps else [],
             is_valid=with_permits and current is not None and _is_equivalent(latest, latest),
             column_classes=_index_column_classes(latest) if with_permits else {},
-            is_superseded=relation is not None and is_superseded(*latest.records[0]),
+            is_superseded=relation is not None and self._later_builds.is_superseded(*latest.records[0]),
         )
         if (sources := find_declared_sources(*latest.records[0])) is None:
             return described

@@ -111,14 +111,18 @@ class InputVersions:
         return warnings
 
     def _require_latest_build(self, parent: str, relation: Relation, *, is_exported: bool) -> None:
-        """Refuse a table that is read by partition but was last built as a whole, or the reverse."""
+        """Refuse a table if another partition, or a build without partitions, has superseded the cited versions."""
         records = self._plan.inputs.get(parent)
         if not records or self._plan.is_preview or (self._plan.is_waived and not is_exported):
             return
         if all(each.is_superseded and not each.is_elsewhere(relation) for each in records):
-            how = "without partitions" if records[0].partition else "by partition"
-            problem = f"{records[0].asset} has been built {how} since the version that this model would cite."
-            fix = f"Build {records[0].asset} again, in the same way as this model reads it."
+            asset = records[0].asset
+            how = "by partition"
+            fix = f"Select {asset} in the same run."
+            if partition := records[-1].partition:
+                how = "without partitions, or with new column classes in another partition,"
+                fix = f"Materialize its partition {partition} again."
+            problem = f"{asset}, or a table behind it, has been built {how} since its record."
             raise build_unwritable_error("content_changed", problem, fix)
 
     def require_unaltered_parents(self, model: DbtModel) -> None:

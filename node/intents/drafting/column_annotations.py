@@ -28,6 +28,7 @@ from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import ColumnAnnotationSpec, OutputSpec, StepRequest
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import list_effective_heads
+from comity.node.derived_state.mixed_builds import is_built_later, list_other_builds
 from comity.node.derived_state.model_lineage import list_output_annotations
 from comity.node.derived_state.unclassified_inputs import collect_classified_keys
 from comity.node.derived_state.undeclared_columns import add_undeclared_columns
@@ -40,6 +41,7 @@ from comity.protocol.decision_inputs.column_classes import (
 )
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.decision_inputs.value_obligations import can_list_column
+from comity.protocol.serialization.identifiers import PRODUCTION
 from comity.protocol.serialization.name_escaping import AssetName, escape_column_name, unescape_column_name
 
 WILDCARD_SOURCES_MAX: Final = 256
@@ -229,8 +231,15 @@ def _add_classes_from_retained_rows(
     Rows from the earlier versions may remain in the table, so their classes still apply.
     """
     versions = {item.previous for item in group.items if item.previous is not None}
-    # All partitions are stored in the same table, which a build without partitions adds to as well.
-    versions.update(head.actuation for head in list_effective_heads(core, group.asset))
+    if group.items[0].partition:
+        # All partitions are stored in the same table.
+        versions.update(head.actuation for head in list_effective_heads(core, group.asset))
+    else:
+        # The previous version already has the classes of the partitions before it, or has replaced their rows.
+        previous = core.record_set.get_all(versions, MaterializationRecord)
+        for other in list_other_builds(core, group.asset, "", PRODUCTION):
+            if all(is_built_later(other, version) for version in previous):
+                versions.add(other.id)
     older = {
         (state.column_classes, version.body.content.columns)
         for version in core.record_set.get_all(versions, MaterializationRecord)

@@ -1,5 +1,7 @@
 """Tests a table that Dagster builds by partition, and that `comity dbt` builds as a whole."""
 
+from functools import partial
+
 import dagster as dg
 import pandas as pd
 import pytest
@@ -19,27 +21,27 @@ ENTRIES = {"*/feed": 'outgoing\nkeep = ["id", "segment"]', "*/**": "internal"}
 LOCAL_PART = "split_part(email, '@', 1)"
 
 
-def write_daily(shop, segment, source="customers"):
+def write_daily(shop, segment, source="customers", kind="incremental"):
     query = f"select id, {segment} as segment from {{{{ ref('{source}') }}}}"
-    shop.write(daily="{{ config(materialized='incremental') }} " + query)
+    shop.write(daily=f"{{{{ config(materialized='{kind}') }}}} {query}")
 
 
-def materialize(shop, name, partition=None):
-    """Build one model under Dagster, where only `daily` has partitions, and return whether that succeeded."""
+def materialize(shop, name, partition=None, partitioned="daily", days=("mon",)):
+    """Build one model under Dagster, and return whether that succeeded."""
     run_dbt([DBT, "parse", "--quiet"], shop.folder).check_returncode()
     read_manifest_path.cache_clear()
     manifest = shop.folder / "target/manifest.json"
 
-    @dbt_assets(manifest=manifest, select="daily", partitions_def=dg.StaticPartitionsDefinition(["mon"]))
-    def days(context: dg.AssetExecutionContext, dbt: DbtCliResource):
+    @dbt_assets(manifest=manifest, select=partitioned, partitions_def=dg.StaticPartitionsDefinition(days))
+    def by_day(context: dg.AssetExecutionContext, dbt: DbtCliResource):
         yield from dbt.cli(["build"], context=context).stream()
 
-    @dbt_assets(manifest=manifest, exclude="daily")
+    @dbt_assets(manifest=manifest, exclude=partitioned)
     def others(context: dg.AssetExecutionContext, dbt: DbtCliResource):
         yield from dbt.cli(["build"], context=context).stream()
 
     resource = DbtCliResource(project_dir=shop.folder, dbt_executable=DBT)
-    job = shop.govern(dg.Definitions(assets=[days, others], resources={"dbt": resource}))
+    job = shop.govern(dg.Definitions(assets=[by_day, others], resources={"dbt": resource}))
     selection = [dg.AssetKey(name)]
     return job.execute_in_process(
         asset_selection=selection, partition_key=partition, raise_on_error=False
@@ -81,6 +83,38 @@ def test_reader_of_partitions_cannot_export_the_rows_of_a_later_unpartitioned_bu
     assert not materialize(daily, "feed")
 
     assert daily.query("select count(*) from feed") == [(3,)]
+
+
+@pytest.mark.parametrize("kind", ["incremental", "table"])
+@pytest.mark.parametrize("source", ["daily", "shown"])
+def test_partitioned_export_cannot_read_the_personal_rows_of_a_later_partition(daily, kind, source):
+    build = partial(materialize, daily, partitioned="daily+", days=["mon", "tue"])
+    daily.write(shown=select("daily", materialized="view"), feed=select(source, materialized="table"))
+    write_daily(daily, "region", kind=kind)
+    assert all(build(name, "mon") for name in ("daily", "shown"))
+    if source == "daily":
+        assert build("daily", "tue")
+    assert build("feed", "mon")
+    rows = daily.query("from feed")
+    write_daily(daily, LOCAL_PART, kind=kind)
+    assert build("daily", "tue")
+    write_daily(daily, "region", kind=kind)
+
+    assert not build("feed", "mon")
+
+    assert daily.query("from feed") == rows
+
+
+def test_full_refresh_clears_the_class_of_an_earlier_partition(daily):
+    write_daily(daily, LOCAL_PART)
+    assert materialize(daily, "daily", "mon")
+    daily.write(
+        daily="{{ config(materialized='incremental', full_refresh=true) }} select 1 as id, 'a' as segment"
+    )
+    daily.dbt("build", "--select", "daily").expect(0)
+    write_daily(daily, "region")
+
+    daily.dbt("build", "--select", "daily+").expect(0)
 
 
 def write_list(shop, *ids):
