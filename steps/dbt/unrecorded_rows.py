@@ -158,5 +158,6 @@ def _describe_incremental_fix(names: list[str]) -> str:
         "An incremental model's columns keep the classes of its older rows. Only if `comity why MODEL.COLUMN` traces"
         f" the class to such a model ({format_truncated_list(names)}), and you have corrected its SQL, build it once"
         " with `full_refresh=true` in its config, and then the models downstream of it. The `--full-refresh` flag"
-        " doesn't clear a class."
+        " doesn't clear a class. If the model has partitions, do that for each one that has the class, and then"
+        " backfill the rows that those builds removed."
     )
