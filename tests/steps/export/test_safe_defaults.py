@@ -25,17 +25,25 @@ ROW = "select 'a' as id, 'Ann Archer' as contact, 'north' as region"
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("renamed", ["region", "email"])
-def test_missing_allowlisted_column_needs_an_option(shop, renamed):
+def test_missing_allowlisted_column_needs_an_option(shop):
     shop.start(f'{VENDOR}\nmask = {{ email = "hidden" }}')
     Path("customers.csv").write_text(CUSTOMERS.replace("region", "REGION"))
     shop.export()
-    Path("customers.csv").write_text(CUSTOMERS.replace(renamed, "other"))
+    Path("customers.csv").write_text(CUSTOMERS.replace("region", "other"))
 
     assert shop.list_refusal_codes("--allow-empty") == ["export_not_sendable"]
     (option,) = find_advised_options(shop.export(status=1))
     shop.export(*option)
-    assert read_sent_rows().keys() == {"id", "email", "region"} - {renamed}
+    assert read_sent_rows().keys() == {"id", "email"}
+
+
+@pytest.mark.slow
+def test_no_option_allows_a_missing_masked_column(shop):
+    shop.start(f'{VENDOR}\nmask = {{ email = "hidden" }}')
+    Path("customers.csv").write_text(CUSTOMERS.replace("email", "other"))
+
+    assert find_advised_options(shop.export(status=1)) == []
+    assert shop.list_refusal_codes("--allow-missing-columns") == ["export_not_sendable"]
 
 
 @pytest.mark.slow
