@@ -117,10 +117,17 @@ def _normalize(column: Any) -> Any:
         texts = column.cast(pa.large_string())
     except pa.ArrowException:
         # Arrow has no text for lists, structs, and arbitrary bytes.
-        values = [repr(value) if value else None for value in column.to_pylist()]
-        texts = pa.chunked_array([values], pa.large_string())
+        texts = pa.chunked_array([list(map(_format_cell, column))], pa.large_string())
     texts = pc.utf8_lower(pc.utf8_trim_whitespace(texts))
     return pc.replace_substring_regex(texts, _EMPTY_SUFFIX, "") if may_contain_any(texts, b".:") else texts
+
+
+def _format_cell(cell: Any) -> str | None:
+    """Return a cell's text, or `None` if it is empty or has a date that Python can't represent, such as infinity."""
+    with suppress(OverflowError, ValueError):
+        if value := cell.as_py():
+            return repr(value)
+    return None
 
 
 def _list_first_cells(column: Any) -> list[_Cell]:
