@@ -38,15 +38,23 @@ def is_built_later(version: Version, other: Version) -> bool:
     return (version.header.at, bool(version.body.partition)) > (other.header.at, bool(other.body.partition))
 
 
+def list_retainable_builds(
+    core: CoalitionCore, asset: str, partition: str, realm: str, previous: Version | None
+) -> list[Version]:
+    """Return those of `list_other_builds` whose rows the version after `previous` may retain."""
+    others = list_other_builds(core, asset, partition, realm)
+    if partition or previous is None:
+        return others
+    # The previous version already accounts for the partitions before it, or has replaced their rows.
+    return [other for other in others if is_built_later(other, previous)]
+
+
 def list_other_retained_builds(core: CoalitionCore, version: Version) -> list[Version]:
-    """Return those of `list_other_builds` whose rows a version may retain, and its previous version didn't."""
+    """Return the same for a version that has already been recorded."""
     body = version.body
-    others = list_other_builds(core, body.asset, body.partition, version.header.realm)
-    earlier = [other for other in others if is_built_later(version, other)]
-    if body.partition or body.previous is None:
-        return earlier
-    previous = core.record_set.get(body.previous, MaterializationRecord)
-    return [other for other in earlier if previous is None or is_built_later(other, previous)]
+    previous = core.record_set.get(body.previous, MaterializationRecord) if body.previous else None
+    others = list_retainable_builds(core, body.asset, body.partition, version.header.realm, previous)
+    return [other for other in others if is_built_later(version, other)]
 
 
 class LaterBuilds:
@@ -60,9 +68,8 @@ class LaterBuilds:
     def is_superseded(self, core: CoalitionCore, version: Version) -> bool:
         """Check whether a later build has superseded a version, or all of the partitions that it shows as a view."""
         if version.id not in self._superseded:
-            self._superseded[version.id] = self._has_later_build(core, version) or self._shows_superseded(
-                core, version
-            )
+            is_superseded = self._has_later_build(core, version) or self._shows_superseded(core, version)
+            self._superseded[version.id] = is_superseded
         return self._superseded[version.id]
 
     def _shows_superseded(self, core: CoalitionCore, version: Version) -> bool:
@@ -80,10 +87,8 @@ class LaterBuilds:
         """Check whether one of `list_other_builds` is later, or a later partition has a class that a version lacks."""
         asset = version.body.asset
         realm = version.header.realm
-        if any(
-            is_built_later(other, version)
-            for other in list_other_builds(core, asset, version.body.partition, realm)
-        ):
+        others = list_other_builds(core, asset, version.body.partition, realm)
+        if any(is_built_later(other, version) for other in others):
             return True
         if not version.body.partition:
             return False

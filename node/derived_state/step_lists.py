@@ -24,7 +24,7 @@ from comity.node.derived_state.filter_lists import (
     get_filter_list_ids,
     list_lists_in_use,
 )
-from comity.node.derived_state.mixed_builds import is_built_later, list_other_builds
+from comity.node.derived_state.mixed_builds import list_retainable_builds
 from comity.node.derived_state.renamed_tables import list_earlier_export_names, list_unwritten_filtered_tables
 from comity.node.derived_state.salting import PermittedIntent
 from comity.node.derived_state.sealing import iter_permitted_inputs
@@ -415,9 +415,9 @@ class StepLists:
         lists: set[AppliedList] = set()
         for partition in self._outputs[table].partitions:
             latest = list_latest_versions(self._core, table, partition, self._realm)[:1]
-            for other in list_other_builds(self._core, table, partition, self._realm):
-                if partition or not latest or is_built_later(other, latest[0][1]):
-                    lists |= self._tracer.trace(self._core, other, is_retained=True)
+            previous = latest[0][1] if latest else None
+            for other in list_retainable_builds(self._core, table, partition, self._realm, previous):
+                lists |= self._tracer.trace(self._core, other, is_retained=True)
             for coalition, version in latest:
                 if version.header.realm == self._realm:
                     lists |= self._tracer.trace(coalition, version, is_retained=True)

@@ -28,7 +28,7 @@ from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import ColumnAnnotationSpec, OutputSpec, StepRequest
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import list_effective_heads
-from comity.node.derived_state.mixed_builds import is_built_later, list_other_builds
+from comity.node.derived_state.mixed_builds import list_retainable_builds
 from comity.node.derived_state.model_lineage import list_output_annotations
 from comity.node.derived_state.unclassified_inputs import collect_classified_keys
 from comity.node.derived_state.undeclared_columns import add_undeclared_columns
@@ -235,11 +235,10 @@ def _add_classes_from_retained_rows(
         # All partitions are stored in the same table.
         versions.update(head.actuation for head in list_effective_heads(core, group.asset))
     else:
-        # The previous version already has the classes of the partitions before it, or has replaced their rows.
-        previous = core.record_set.get_all(versions, MaterializationRecord)
-        for other in list_other_builds(core, group.asset, "", PRODUCTION):
-            if all(is_built_later(other, version) for version in previous):
-                versions.add(other.id)
+        previous = next(iter(core.record_set.get_all(versions, MaterializationRecord)), None)
+        versions.update(
+            each.id for each in list_retainable_builds(core, group.asset, "", PRODUCTION, previous)
+        )
     older = {
         (state.column_classes, version.body.content.columns)
         for version in core.record_set.get_all(versions, MaterializationRecord)
