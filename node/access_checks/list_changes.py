@@ -103,6 +103,17 @@ class ListChanges:
                 f" entry of {self._format_name(applied.table)} to a later table that reads the current flags."
             )
         add_filter = f"{setting} to the policy entry of {name}"
+        if applied.code == FIXED and applied.columns:
+            add_filter += (
+                f". Any column that {self._format_name(applied.table)} lacks may be derived from the unmasked values,"
+                " so mask such columns too, or compute them from an internal table that has neither kind"
+            )
+        if applied.read_in_full and not applied.retained_by:
+            source = self._format_name(applied.read_in_full)
+            return (
+                f"A dbt model can read every partition of {source}. Add {add_filter}, or materialize all partitions of"
+                f" {self._format_name(applied.table)} and each asset between it and {name} again."
+            )
         if not applied.retained_by:
             source = self._format_name(applied.table)
             return (
@@ -136,12 +147,12 @@ class ListChanges:
     def _format_name(self, asset: str) -> str:
         return format_local_asset_name(self._core, asset)
 
-    def _rank(self, applied: AppliedList) -> tuple[bool, bool, AppliedList]:
+    def _rank(self, applied: AppliedList) -> tuple[bool, bool, bool, AppliedList]:
         """Rank snapshots first and plain tables last, because the earlier advice also resolves the later problems."""
         is_snapshot = bool(applied.retained_by) and self._find_model(applied.retained_by).startswith(
             "snapshot."
         )
-        return not is_snapshot, not applied.retained_by, applied
+        return not is_snapshot, not applied.retained_by, not applied.read_in_full, applied
 
     def _check_outdated(self, applied: AppliedList) -> bool:
         records = find_latest_list_records(self._core, applied.asset, self._realm) if applied.asset else []

@@ -2,7 +2,7 @@
 
 Rows are only as current as the last list that was applied to them. A table that applies a list itself replaces what
 its inputs say about that list. Any other table inherits the lists of its inputs and, if it retains rows from earlier
-runs, those of its previous version.
+runs, those of its previous version. A dbt model reads and retains whole tables, whichever partitions it cites.
 
 A mask or flag filter that the current rules require, but that a version was written without, is traced in the same way.
 So is a flag filter whose rows another table retains, because a flag that is set later never reaches those rows.
@@ -10,10 +10,12 @@ So is a flag filter whose rows another table retains, because a flag that is set
 
 from __future__ import annotations
 
+from bisect import bisect_right
+from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
-from itertools import islice
+from itertools import islice, product
 from typing import Final
 from weakref import WeakKeyDictionary
 
@@ -27,7 +29,6 @@ from comity.node.derived_state.filter_lists import (
     list_lists_in_use,
     list_patterns_with_obligations,
 )
-from comity.node.derived_state.mixed_builds import list_other_retained_builds
 from comity.node.derived_state.renamed_tables import RenamedTables
 from comity.node.derived_state.stricter_rules import list_added_obligations
 from comity.node.derived_state.versions import (
@@ -35,6 +36,17 @@ from comity.node.derived_state.versions import (
     Version,
     is_adopted,
     list_records_across_coalitions,
+)
+from comity.node.derived_state.whole_tables import (
+    NOW,
+    Moment,
+    PartitionWrite,
+    find_last_writes,
+    is_dbt_build,
+    is_dbt_model,
+    iter_partitioned_tables,
+    list_partition_writes,
+    list_step_moments,
 )
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.bodies.outcome import Obligation
@@ -56,6 +68,13 @@ RETAINED_LISTS_MAX: Final = 128
 """How many of the oldest list versions are tracked for a table's retained rows. Later ones count as unknown."""
 LISTLESS_OBLIGATIONS: Final = (*REPLACEMENTS, WITHOUT_FLAGGED)
 """The obligations that are traced although they have no list."""
+_SNAPSHOT_COLUMNS: Final = (
+    "dbt_scd_id",
+    "dbt_updated_at",
+    "dbt_valid_from",
+    "dbt_valid_to",
+    "dbt_is_deleted",
+)
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -75,6 +94,7 @@ class AppliedList:
         is_exported: Whether the rows have passed through an export.
         renamed_from: The ID of the filtered asset that `table` seems to have replaced, if the filter is missing for
             that reason.
+        read_in_full: The ID of a partitioned table that a dbt model has read, if the rows may come from any partition.
     """
 
     asset: str
@@ -89,6 +109,7 @@ class AppliedList:
     is_missing: bool = False
     is_exported: bool = False
     renamed_from: str = ""
+    read_in_full: str = ""
 
     @property
     def is_applied_flag(self) -> bool:
@@ -97,12 +118,18 @@ class AppliedList:
 
 @dataclass(slots=True)
 class _Sources:
-    """Where a version's rows came from. `unknown` has the filters that are missing, or whose records the node lacks."""
+    """Where a version's rows came from.
+
+    Attributes:
+        unknown: The filters that are missing, or whose records the node lacks.
+        partitions: The lists of all partitions of the tables that dbt has read but didn't build, by asset ID.
+    """
 
     own: set[AppliedList] = field(default_factory=set[AppliedList])
     inputs: list[CoalitionVersion] = field(default_factory=list[CoalitionVersion])
     retained: list[CoalitionVersion] = field(default_factory=list[CoalitionVersion])
     unknown: set[AppliedList] = field(default_factory=set[AppliedList])
+    partitions: dict[str, set[AppliedList]] = field(default_factory=dict[str, set[AppliedList]])
 
 
 _CACHE: Final = WeakKeyDictionary[object, tuple[set[bytes], dict[bytes, frozenset[AppliedList]]]]()
@@ -124,6 +151,7 @@ class ListTracer:
         self.is_needed = bool(self.lists_in_use or self._masked_patterns)
         self._core = core
         self._may_be_filtered: dict[str, bool] = {}
+        self._histories: dict[tuple[str, str], list[tuple[PartitionWrite, frozenset[AppliedList]]]] = {}
         self._list_earlier_names = cache(RenamedTables().list_earlier_names)
         epochs = {coalition.record_set.epoch.id for coalition in core.coalitions}
         if core.coalitions not in _CACHE or _CACHE[core.coalitions][0] != epochs:
@@ -140,6 +168,33 @@ class ListTracer:
         """
         if not self.is_needed:
             return set()
+        lists = self._trace_all(core, version)
+        if is_retained:
+            lists = frozenset(replace(each, retained_by=version.body.asset) for each in lists)
+        return set(filter(self._is_relevant, lists))
+
+    def trace_inputs(self, inputs: Sequence[CoalitionVersion], *, by_dbt: bool) -> set[AppliedList]:
+        """Return the lists of the rows that a step, or a dbt model, can now read from its inputs."""
+        if not self.is_needed:
+            return set()
+        sources = _Sources(inputs=list(inputs))
+        self._add_whole_tables(sources, iter_partitioned_tables(inputs), [NOW], by_dbt=by_dbt)
+        for pair in sources.inputs:
+            self._trace_all(*pair)
+        return set(filter(self._is_relevant, _combine_inputs(sources, self._cache)))
+
+    def trace_retained_table(self, asset: str, realm: str) -> set[AppliedList]:
+        """Return the lists of the rows that a dbt model would retain if it added to its table now."""
+        lists = set[AppliedList]()
+        if self.is_needed:
+            sources = _Sources()
+            self._add_retained_table(sources, find_last_writes(self._core, asset, realm, NOW))
+            for pair in sources.retained:
+                lists |= self.trace(*pair, is_retained=True)
+        return lists
+
+    def _trace_all(self, core: CoalitionCore, version: Version) -> frozenset[AppliedList]:
+        """Trace a version, including the lists that aren't relevant to this request."""
         # Iterate, because a table that is derived from its own earlier versions has a lineage too deep for recursion.
         pending = [(core, version)]
         visited: dict[bytes, _Sources] = {}
@@ -155,11 +210,11 @@ class ListTracer:
             else:
                 sources = self._find_sources(coalition, current)
                 visited[current.id] = sources
-                pending += [*sources.inputs, *sources.retained]
-        lists = self._cache[version.id]
-        if is_retained:
-            lists = frozenset(replace(each, retained_by=version.body.asset) for each in lists)
-        return set(filter(self._is_relevant, lists))
+                # Writes that different coalitions recorded in the same second each count as the earlier one.
+                pending += [
+                    pair for pair in (*sources.inputs, *sources.retained) if pair[1].id not in visited
+                ]
+        return self._cache[version.id]
 
     def _is_relevant(self, applied: AppliedList) -> bool:
         if applied.renamed_from in self._existing:
@@ -193,7 +248,87 @@ class ListTracer:
                 (sources.retained if is_retained else sources.inputs).append(pair)
             if record.member == core.identity.member:
                 self._add_own_lists(sources, coalition, record, inputs, is_complete=is_complete)
+        if version.member == core.identity.member:
+            inputs = [pair for pair in sources.inputs if pair[1].body.asset != version.body.asset]
+            if tables := list(iter_partitioned_tables(inputs)):
+                moments = list_step_moments(core, version)
+                self._add_whole_tables(sources, tables, moments, by_dbt=is_dbt_model(core, version))
+            self._add_earlier_writes(sources, core, version)
         return sources
+
+    def _add_whole_tables(
+        self,
+        sources: _Sources,
+        tables: Iterable[CoalitionVersion],
+        moments: Iterable[Moment],
+        *,
+        by_dbt: bool,
+    ) -> None:
+        """Add the other partitions of the tables that dbt reads or builds, as they were at each moment."""
+        for (core, cited), moment in product(tables, moments):
+            asset = cited.body.asset
+            realm = cited.header.realm
+            # A step that builds its own input doesn't read what the table contained at its start.
+            if not moment.is_after(core, cited.header.at, core.store.get_row_number(cited.id)):
+                continue
+            if is_dbt_build(core, cited):
+                sources.inputs += find_last_writes(core, asset, realm, moment)
+            elif by_dbt:
+                sources.partitions.setdefault(asset, set()).update(
+                    self._trace_partitions(asset, realm, moment)
+                )
+
+    def _trace_partitions(self, asset: str, realm: str, moment: Moment) -> frozenset[AppliedList]:
+        """Return the lists of a table's partitions at a moment, given that a write replaces only its own partition."""
+        if (asset, realm) not in self._histories:
+            # A version that is derived from the table's earlier partitions uses the history that precedes it.
+            history = self._histories[asset, realm] = []
+            latest: dict[str, frozenset[AppliedList]] = {}
+            counts = Counter[AppliedList]()
+            for write in list_partition_writes(self._core, asset, realm):
+                lists = self._cache[write.id] if write.id in self._cache else self._trace_all(*write.load())
+                counts.subtract(latest.get(write.partition, ()))
+                counts.update(lists)
+                latest[write.partition] = lists
+                history.append((write, frozenset(+counts)))
+        history = self._histories[asset, realm]
+        for index in reversed(range(bisect_right(history, moment.at, key=lambda entry: entry[0].at))):
+            write, lists = history[index]
+            if moment.is_after(write.core, write.at, write.row_number):
+                return lists
+        return frozenset()
+
+    def _add_earlier_writes(self, sources: _Sources, core: CoalitionCore, version: Version) -> None:
+        """Add the earlier writes to a version's table whose rows the table still contains."""
+        body = version.body
+        if not body.partition and not _has_older_rows(version):
+            return
+        records = list_records_across_coalitions(core, version)
+        writes: list[CoalitionVersion] = []
+        if is_dbt_build(core, version):
+            writes = find_last_writes(core, body.asset, version.header.realm, Moment.from_records(records))
+        if not writes or not (body.partition or any(each.body.partition for _, each in writes)):
+            previous = core.record_set.get(body.previous, MaterializationRecord) if body.previous else None
+            if previous is not None and _has_older_rows(version):
+                sources.retained.append((core, previous))
+        # Earlier releases gave partitions no media type.
+        elif _has_older_rows(version) or not body.content.media_type:
+            self._add_retained_table(sources, writes)
+        else:
+            # One statement builds all partitions of a step, and an adoption leaves the other partitions as they are.
+            intents = {record.body.intent for _, record in records}
+            sources.inputs += (
+                pair for pair in writes if pair[1].body.intent in intents or is_adopted(core, body)
+            )
+
+    def _add_retained_table(self, sources: _Sources, writes: Sequence[CoalitionVersion]) -> None:
+        """Add the rows of a whole table after its last write. Only a dbt build accounts for the other partitions."""
+        sources.retained += writes
+        for core, last in writes:
+            if last.body.partition and not is_dbt_build(core, last):
+                earlier = list_partition_writes(core, last.body.asset, last.header.realm)
+                latest = {write.partition: write for write in earlier if write.at <= last.header.at}
+                sources.retained += (write.load() for write in latest.values())
 
     def _add_own_lists(
         self,
@@ -211,7 +346,9 @@ class ListTracer:
             self._may_be_filtered[table] = is_masked or bool(find_current_list_obligations(core, table))
         if self._may_be_filtered[table]:
             missing = find_own_lists(core, table, list_added_obligations(core, version), ())
-            sources.unknown.update(replace(each, is_missing=True) for each in missing)
+            for each in missing:
+                masked = _add_other_columns(each, version) if each.code == FIXED else each
+                sources.unknown.add(replace(masked, is_missing=True))
         for earlier in self._list_earlier_names(core, table):
             lost = find_own_lists(core, table, find_current_list_obligations(core, earlier), ())
             sources.unknown.update(replace(each, is_missing=True, renamed_from=earlier) for each in lost)
@@ -221,21 +358,20 @@ class ListTracer:
         unknown = find_own_lists(core, table, restrictions, ())
         permitted = find_permitted_partition(version.body, core.record_set.get) if unknown else None
         if permitted is not None:
-            names = normalize_names(version.body.content.columns)
             for each in find_own_lists(core, table, permitted.claim.obligations, inputs):
-                sources.own.add(replace(each, other_columns=tuple(sorted(names.difference(each.columns)))))
+                sources.own.add(_add_other_columns(each, version))
         unknown = {each for each in unknown if each.asset}
         if permitted is None or not is_complete:
             sources.unknown.update(unknown)
 
-        if _has_older_rows(version) and (previous_id := version.body.previous):
-            previous = core.record_set.get(previous_id, MaterializationRecord)
-            if previous is None:
-                sources.unknown.update(replace(each, retained_by=table) for each in unknown)
-            else:
-                sources.retained.append((core, previous))
-        if version.body.partition or _has_older_rows(version):
-            sources.retained += ((core, other) for other in list_other_retained_builds(core, version))
+        previous_id = version.body.previous
+        if _has_older_rows(version) and previous_id and core.record_set.get(previous_id) is None:
+            sources.unknown.update(replace(each, retained_by=table) for each in unknown)
+
+
+def _add_other_columns(applied: AppliedList, version: Version) -> AppliedList:
+    names = normalize_names(version.body.content.columns)
+    return replace(applied, other_columns=tuple(sorted(names.difference(applied.columns))))
 
 
 def _has_older_rows(version: Version) -> bool:
@@ -296,23 +432,38 @@ def drop_reapplied(
 
 def _lacks_treatment(missing: AppliedList, own_columns: set[str] | None, names: set[str]) -> bool:
     """Check whether a table with the columns `names` still lacks a mask or flag filter that is missing upstream."""
-    untreated = set(missing.columns) - (own_columns or set[str]())
+    if not missing.columns:
+        return own_columns is None
+    treated = own_columns or set[str]()
+    untreated = set(missing.columns) - treated
+    if missing.code != FIXED or not names:
+        return bool(untreated)
+
     # A snapshot's history can't be masked afterward, so it is enough to leave the column out.
-    if missing.code == FIXED and missing.retained_by and names:
+    if missing.retained_by:
         untreated &= names
-    return bool(untreated) if missing.columns else own_columns is None
+    # A column that the masked table doesn't have may be derived from the one that lacks the mask.
+    new_names = names.difference(missing.columns, missing.other_columns, _SNAPSHOT_COLUMNS)
+    return bool(untreated or new_names - treated)
 
 
 def normalize_names(columns: Iterable[str]) -> set[str]:
     return {unescape_column_name(name).casefold() for name in columns}
 
 
-def _combine_sources(
-    version: Version, sources: _Sources, known: Mapping[bytes, frozenset[AppliedList]]
-) -> frozenset[AppliedList]:
+def _combine_inputs(sources: _Sources, known: Mapping[bytes, frozenset[AppliedList]]) -> set[AppliedList]:
     inherited = {each for each in sources.unknown if not each.is_missing}
     for _, source in sources.inputs:
         inherited |= known.get(source.id, frozenset())
+    for asset, lists in sources.partitions.items():
+        inherited.update([replace(each, read_in_full=asset) for each in lists - inherited])
+    return inherited
+
+
+def _combine_sources(
+    version: Version, sources: _Sources, known: Mapping[bytes, frozenset[AppliedList]]
+) -> frozenset[AppliedList]:
+    inherited = _combine_inputs(sources, known)
 
     retained: set[AppliedList] = set()
     for _, previous in sources.retained:

@@ -17,6 +17,7 @@ from comity.node.derived_state.versions import Version
 from comity.node.store.state_rows import VersionRelationRow
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.decision_inputs.column_classes import PLAIN, ClassifiedColumns
+from comity.protocol.serialization.identifiers import PRODUCTION
 
 type _Classes = frozenset[tuple[str, str]]
 """Pairs of a column's name and one of its classes."""
@@ -33,28 +34,19 @@ def list_other_builds(core: CoalitionCore, asset: str, partition: str, realm: st
     return list(core.record_set.get_all(built, MaterializationRecord))
 
 
-def is_built_later(version: Version, other: Version) -> bool:
-    """Compare a partition with the unpartitioned asset, or the reverse. Within one second, the partition is later."""
-    return (version.header.at, bool(version.body.partition)) > (other.header.at, bool(other.body.partition))
+def is_built_later(core: CoalitionCore, version: Version, other: Version) -> bool:
+    if version.header.at != other.header.at:
+        return version.header.at > other.header.at
+    return core.store.get_row_number(version.id) > core.store.get_row_number(other.id)
 
 
-def list_retainable_builds(
-    core: CoalitionCore, asset: str, partition: str, realm: str, previous: Version | None
-) -> list[Version]:
-    """Return those of `list_other_builds` whose rows the version after `previous` may retain."""
-    others = list_other_builds(core, asset, partition, realm)
-    if partition or previous is None:
+def list_retainable_partitions(core: CoalitionCore, asset: str, previous: Version | None) -> list[Version]:
+    """Return the partitions whose rows the unpartitioned version after `previous` may retain in production."""
+    others = list_other_builds(core, asset, "", PRODUCTION)
+    if previous is None:
         return others
     # The previous version already accounts for the partitions before it, or has replaced their rows.
-    return [other for other in others if is_built_later(other, previous)]
-
-
-def list_other_retained_builds(core: CoalitionCore, version: Version) -> list[Version]:
-    """Return the same for a version that has already been recorded."""
-    body = version.body
-    previous = core.record_set.get(body.previous, MaterializationRecord) if body.previous else None
-    others = list_retainable_builds(core, body.asset, body.partition, version.header.realm, previous)
-    return [other for other in others if is_built_later(version, other)]
+    return [other for other in others if is_built_later(core, other, previous)]
 
 
 class LaterBuilds:
@@ -88,7 +80,7 @@ class LaterBuilds:
         asset = version.body.asset
         realm = version.header.realm
         others = list_other_builds(core, asset, version.body.partition, realm)
-        if any(is_built_later(other, version) for other in others):
+        if any(is_built_later(core, other, version) for other in others):
             return True
         if not version.body.partition:
             return False

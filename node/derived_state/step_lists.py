@@ -24,7 +24,6 @@ from comity.node.derived_state.filter_lists import (
     get_filter_list_ids,
     list_lists_in_use,
 )
-from comity.node.derived_state.mixed_builds import list_retainable_builds
 from comity.node.derived_state.renamed_tables import list_earlier_export_names, list_unwritten_filtered_tables
 from comity.node.derived_state.salting import PermittedIntent
 from comity.node.derived_state.sealing import iter_permitted_inputs
@@ -90,6 +89,7 @@ class StepLists:
         self._tracer = ListTracer(core, {asset for asset, is_defined in self._defined.items() if is_defined})
         self._outputs: dict[str, _Output] = {}
         self._trace_latest = cache(self._trace_latest_versions)
+        self._trace_inputs = cache(self._trace_input_rows)
         self._realm = permits[0][1].header.realm
         run = permits[0][1].body.run
         # An adoption sends nothing, and its only inputs are its lists and the versions that it replaces.
@@ -221,7 +221,7 @@ class StepLists:
 
     def find_uploaded_lists(self, pair: CoalitionVersion) -> set[AppliedList]:
         """Return the lists of an uploaded input that have to be current."""
-        lists = self._tracer.trace(*pair)
+        lists = self._tracer.trace_inputs([pair], by_dbt=False)
         if any(output.sends_inputs for output in self._outputs.values()):
             return lists
         # The step that rebuilds a list may read an export that the list has filtered, and must not wait for itself.
@@ -231,8 +231,7 @@ class StepLists:
         """Return the lists of the recorded rows that reach an output without being filtered again in this step."""
         lists: set[AppliedList] = set()
         for source, reapplied in self._trace_parents(table):
-            for pair in self._list_table_inputs(self._outputs[source], with_own_partitions=True):
-                lists |= drop_reapplied(self._tracer.trace(*pair), reapplied, self._outputs[table].columns)
+            lists |= drop_reapplied(self._trace_inputs(source), reapplied, self._outputs[table].columns)
         return lists
 
     def find_retainable_lists(self, table: str) -> dict[str, set[AppliedList]]:
@@ -410,15 +409,17 @@ class StepLists:
             each.is_exported for each in self._tracer.trace(*pair)
         )
 
+    def _trace_input_rows(self, table: str) -> set[AppliedList]:
+        output = self._outputs[table]
+        inputs = self._list_table_inputs(output, with_own_partitions=True)
+        return self._tracer.trace_inputs(inputs, by_dbt=output.runs_own_code and not self._may_send)
+
     def _trace_latest_versions(self, table: str) -> set[AppliedList]:
         """Return the lists of the versions that an output replaces, as if it retained their rows."""
-        lists: set[AppliedList] = set()
-        for partition in self._outputs[table].partitions:
-            latest = list_latest_versions(self._core, table, partition, self._realm)[:1]
-            previous = latest[0][1] if latest else None
-            for other in list_retainable_builds(self._core, table, partition, self._realm, previous):
-                lists |= self._tracer.trace(self._core, other, is_retained=True)
-            for coalition, version in latest:
+        lists = self._tracer.trace_retained_table(table, self._realm)
+        if "" in self._outputs[table].partitions:
+            # After a rollback, the latest version isn't the last write.
+            for coalition, version in list_latest_versions(self._core, table, "", self._realm)[:1]:
                 if version.header.realm == self._realm:
                     lists |= self._tracer.trace(coalition, version, is_retained=True)
         return lists

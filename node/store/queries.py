@@ -396,6 +396,13 @@ class Store(Database):
             sql_statements.VERSIONS, coalition=coalition, asset=asset, after=after, limit=limit
         )
 
+    def find_version_before(self, coalition: bytes, asset: str, before: int, at: int) -> RecordRow | None:
+        """Return the last of `list_versions` that precedes the row number `before`, and isn't later than `at`."""
+        rows = self._fetch_record_rows(
+            sql_statements.VERSION_BEFORE, coalition=coalition, asset=asset, before=before, at=at
+        )
+        return rows[0] if rows else None
+
     def list_versions_with_subjects(self, coalition: bytes, after: int, limit: int) -> list[RecordRow]:
         """List the committed versions that have an index of the people that their rows are about.
 

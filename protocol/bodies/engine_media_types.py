@@ -38,11 +38,6 @@ def format_scans_parameter(*, counted: bool, searched: bool, hashed: bool) -> st
     return f"; scans={'+'.join(scans) or 'none'}"
 
 
-def has_scan_parameters(media_type: str) -> bool:
-    """Check whether a media type states a limit on how or when Comity scanned the rows."""
-    return VIEW_SUFFIX in media_type or bool(_describe_scans(media_type))
-
-
 def _describe_scans(media_type: str) -> str:
     if not (scans := re.search(r"; scans=([a-z+]+)", media_type)):
         return ""

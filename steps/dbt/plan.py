@@ -16,7 +16,6 @@ from comity.node.client.permit_values import PermitValues
 from comity.node.client.relation_schemas import ExportRole, InputRelation, RelationsResponse
 from comity.node.client.step_schemas import DatasetLocation
 from comity.node.client.stored_data_schemas import RelationBuild
-from comity.protocol.bodies.engine_media_types import has_scan_parameters
 from comity.protocol.errors import ConfigError
 from comity.steps.node_access.governed_assets import GovernedAssets
 from comity.steps.storage.interfaces import UNBOUND, MeasuredVersion
@@ -177,9 +176,7 @@ class ModelResult:
         bound_by: Any = self.bound_by
         content = MeasuredVersion(self.digest, self.size, self.media_type, self.rows, bound_by=bound_by)
         if partition:
-            content = replace(
-                UNBOUND, media_type=self.media_type if has_scan_parameters(self.media_type) else ""
-            )
+            content = replace(UNBOUND, media_type=self.media_type)
         return replace(content, columns=tuple(self.columns), dataset=self.dataset, build=self.build)
 
 

@@ -28,7 +28,7 @@ from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import ColumnAnnotationSpec, OutputSpec, StepRequest
 from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import list_effective_heads
-from comity.node.derived_state.mixed_builds import list_retainable_builds
+from comity.node.derived_state.mixed_builds import list_retainable_partitions
 from comity.node.derived_state.model_lineage import list_output_annotations
 from comity.node.derived_state.unclassified_inputs import collect_classified_keys
 from comity.node.derived_state.undeclared_columns import add_undeclared_columns
@@ -41,7 +41,6 @@ from comity.protocol.decision_inputs.column_classes import (
 )
 from comity.protocol.decision_inputs.editions import Edition
 from comity.protocol.decision_inputs.value_obligations import can_list_column
-from comity.protocol.serialization.identifiers import PRODUCTION
 from comity.protocol.serialization.name_escaping import AssetName, escape_column_name, unescape_column_name
 
 WILDCARD_SOURCES_MAX: Final = 256
@@ -236,9 +235,7 @@ def _add_classes_from_retained_rows(
         versions.update(head.actuation for head in list_effective_heads(core, group.asset))
     else:
         previous = next(iter(core.record_set.get_all(versions, MaterializationRecord)), None)
-        versions.update(
-            each.id for each in list_retainable_builds(core, group.asset, "", PRODUCTION, previous)
-        )
+        versions.update(each.id for each in list_retainable_partitions(core, group.asset, previous))
     older = {
         (state.column_classes, version.body.content.columns)
         for version in core.record_set.get_all(versions, MaterializationRecord)

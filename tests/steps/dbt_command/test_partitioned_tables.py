@@ -7,6 +7,7 @@ import pandas as pd
 import pytest
 from dagster_dbt import DbtCliResource, dbt_assets
 from dagster_dbt.dbt_manifest import read_manifest_path
+from dagster_duckdb_pandas import DuckDBPandasIOManager
 
 import comity
 from dbt_processes import DBT, run_dbt
@@ -26,8 +27,8 @@ def write_daily(shop, segment, source="customers", kind="incremental"):
     shop.write(daily=f"{{{{ config(materialized='{kind}') }}}} {query}")
 
 
-def materialize(shop, name, partition=None, partitioned="daily", days=("mon",)):
-    """Build one model under Dagster, and return whether that succeeded."""
+def materialize(shop, name, partition=None, partitioned="daily", days=("mon",), more=()):
+    """Build some assets under Dagster, and return whether that succeeded."""
     run_dbt([DBT, "parse", "--quiet"], shop.folder).check_returncode()
     read_manifest_path.cache_clear()
     manifest = shop.folder / "target/manifest.json"
@@ -41,8 +42,10 @@ def materialize(shop, name, partition=None, partitioned="daily", days=("mon",)):
         yield from dbt.cli(["build"], context=context).stream()
 
     resource = DbtCliResource(project_dir=shop.folder, dbt_executable=DBT)
-    job = shop.govern(dg.Definitions(assets=[by_day, others], resources={"dbt": resource}))
-    selection = [dg.AssetKey(name)]
+    manager = DuckDBPandasIOManager(database=str(shop.folder / "shop.duckdb"), schema="main")
+    resources = {"dbt": resource, "warehouse": manager}
+    job = shop.govern(dg.Definitions(assets=[by_day, others, *more], resources=resources))
+    selection = [dg.AssetKey(each) for each in name.split()]
     return job.execute_in_process(
         asset_selection=selection, partition_key=partition, raise_on_error=False
     ).success
@@ -155,3 +158,119 @@ def test_rows_of_an_unpartitioned_build_count_as_filtered_with_an_earlier_list(f
     assert materialize(filtered, "daily", "mon")
 
     assert not materialize(filtered, "feed")
+
+
+def opt_out(shop):
+    write_list(shop, 9, 1)
+    shop.dbt("build", "--select", "filtered").expect(0)
+
+
+def has_feed(shop):
+    return bool(shop.query("from information_schema.tables where table_name = 'feed'"))
+
+
+@pytest.mark.parametrize(
+    ("day", "steps"), [("tue", ["daily", "feed"]), ("mon", ["daily", "feed"]), ("tue", ["daily feed"])]
+)
+def test_partitioned_export_cannot_read_the_outdated_rows_of_an_earlier_build(filtered, day, steps):
+    build = partial(materialize, filtered, partitioned="daily+", days=["mon", "tue"])
+    assert build("daily", "mon")
+    opt_out(filtered)
+
+    assert [build(step, day) for step in steps] == [step == "daily" for step in steps]
+    assert not has_feed(filtered)
+
+    filtered.dbt("build", "--select", "daily", "--full-refresh").expect(0)
+    assert all(build(step, day) for step in steps)
+    assert filtered.query("select distinct id from feed") == [(2,), (3,)]
+
+
+def test_partition_that_replaces_its_table_retains_no_outdated_rows(filtered):
+    build = partial(materialize, filtered, partitioned="daily+", days=["mon", "tue"])
+    write_daily(filtered, "region", "filtered", kind="table")
+    assert build("daily", "mon")
+    opt_out(filtered)
+
+    assert build("daily", "tue")
+    assert build("feed", "tue")
+    assert filtered.query("select id from feed") == [(2,), (3,)]
+
+
+def test_mask_that_an_earlier_partition_lacks_stops_a_partitioned_export(filtered):
+    build = partial(materialize, filtered, partitioned="daily+", days=["mon", "tue"])
+    assert build("daily", "mon")
+    entry = 'internal\nwithout_listed = { id = "people" }\nmask = { region = "hidden" }'
+    filtered.harness.change_policy(
+        "home", [filtered.node], build_policy_toml({"*/filtered": entry, **ENTRIES})
+    )
+    filtered.dbt("build", "--select", "filtered").expect(0)
+
+    assert build("daily", "tue")
+    assert not build("feed", "tue")
+    assert not has_feed(filtered)
+
+
+class Visits:
+    """A Python asset that stores all of its partitions in one table, which dbt reads as a source."""
+
+    def __init__(self, shop):
+        self.shop = shop
+        self.column = "region"
+
+    def build(self, name, day):
+        @dg.asset(
+            partitions_def=dg.StaticPartitionsDefinition(["mon", "tue"]),
+            io_manager_key="warehouse",
+            metadata={"partition_expr": "day"},
+        )
+        def visits():
+            return pd.DataFrame({"id": [1, 2], "segment": ["north", "south"], "day": day})
+
+        return materialize(self.shop, name, day, partitioned="daily+", days=["mon", "tue"], more=[visits])
+
+
+@pytest.fixture
+def visits(shop, tmp_path, monkeypatch):
+    monkeypatch.setenv("COMITY_STORE", str(tmp_path / "data"))
+    entries = {"*/visits": 'internal\nwithout_listed = { id = "people" }', **ENTRIES}
+    shop.start(policy=build_policy_toml(entries))
+    table = "{name: visits, config: {meta: {dagster: {asset_key: [visits]}}}}"
+    (shop.folder / "models/sources.yml").write_text(f"sources: [{{name: main, tables: [{table}]}}]")
+    shop.write(feed=select("daily", materialized="table"))
+    write_list(shop, 9)
+    return Visits(shop)
+
+
+def write_reader_of_visits(shop, kind):
+    query = "select id, segment from {{ source('main', 'visits') }}"
+    shop.write(daily=f"{{{{ config(materialized='{kind}') }}}} {query}")
+
+
+@pytest.mark.parametrize(
+    ("kind", "steps"), [("table", ["daily", "feed"]), ("view", ["daily", "feed"]), ("table", ["daily feed"])]
+)
+def test_export_cannot_read_an_outdated_partition_of_a_source(visits, kind, steps):
+    write_reader_of_visits(visits.shop, kind)
+    assert visits.build("visits", "mon")
+    write_list(visits.shop, 9, 1)
+    assert visits.build("visits", "tue")
+
+    assert [visits.build(step, "tue") for step in steps] == [step == "daily" for step in steps]
+    assert not has_feed(visits.shop)
+
+    assert visits.build("visits", "mon")
+    assert all(visits.build(step, "tue") for step in steps)
+    assert visits.shop.query("select distinct id from feed") == [(2,)]
+
+
+def test_copy_of_an_outdated_partition_stays_outdated_after_a_backfill_and_a_restart(visits):
+    write_reader_of_visits(visits.shop, "table")
+    assert visits.build("visits", "mon")
+    write_list(visits.shop, 9, 1)
+    assert visits.build("visits", "tue")
+    assert visits.build("daily", "tue")
+    assert visits.build("visits", "mon")
+    visits.shop.harness.restart(visits.shop.node)
+
+    assert not visits.build("feed", "tue")
+    assert not has_feed(visits.shop)
