@@ -255,6 +255,7 @@ def iter_output_specs(
                 keeps_rows=may_retain_older_rows(metadata),
                 is_unseen=name in unchecked_assets,
                 model_code=model_code,
+                is_dbt_model=DBT_ID in metadata,
             )
 
 

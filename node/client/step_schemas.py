@@ -189,6 +189,8 @@ class OutputSpec:
     """The digest of a dbt model's code, if the sources in `column_notes` are only a forecast. The node replaces them
     with those that it remembers from a build of the same code.
     """
+    is_dbt_model: bool = False
+    """Whether dbt builds the output, and can therefore read partitions of the inputs that the request doesn't list."""
 
 
 @dataclass(frozen=True, slots=True)

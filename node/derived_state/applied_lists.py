@@ -286,15 +286,17 @@ class ListTracer:
             latest: dict[str, frozenset[AppliedList]] = {}
             counts = Counter[AppliedList]()
             for write in list_partition_writes(self._core, asset, realm):
-                lists = self._cache[write.id] if write.id in self._cache else self._trace_all(*write.load())
-                counts.subtract(latest.get(write.partition, ()))
+                if write.row.id not in self._cache:
+                    self._trace_all(*write.load())
+                lists = self._cache[write.row.id]
+                counts.subtract(latest.get(write.body.partition, ()))
                 counts.update(lists)
-                latest[write.partition] = lists
+                latest[write.body.partition] = lists
                 history.append((write, frozenset(+counts)))
         history = self._histories[asset, realm]
-        for index in reversed(range(bisect_right(history, moment.at, key=lambda entry: entry[0].at))):
+        for index in reversed(range(bisect_right(history, moment.at, key=lambda entry: entry[0].row.at))):
             write, lists = history[index]
-            if moment.is_after(write.core, write.at, write.row_number):
+            if moment.is_after(write.core, write.row.at, write.row.row_number):
                 return lists
         return frozenset()
 
@@ -327,7 +329,7 @@ class ListTracer:
         for core, last in writes:
             if last.body.partition and not is_dbt_build(core, last):
                 earlier = list_partition_writes(core, last.body.asset, last.header.realm)
-                latest = {write.partition: write for write in earlier if write.at <= last.header.at}
+                latest = {write.body.partition: write for write in earlier if write.row.at <= last.header.at}
                 sources.retained += (write.load() for write in latest.values())
 
     def _add_own_lists(

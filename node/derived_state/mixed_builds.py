@@ -91,7 +91,8 @@ class LaterBuilds:
 
     def _map_classes_to_times(self, core: CoalitionCore, asset: str, realm: str) -> dict[_Classes, int]:
         times: dict[_Classes, int] = {}
-        for version in list_other_builds(core, asset, "", realm):
+        heads = [head.actuation for head in list_effective_heads(core, asset, None, realm) if head.partition]
+        for version in core.record_set.get_all(heads, MaterializationRecord):
             classes = self._read_classes(core, version)
             times[classes] = max(times.get(classes, 0), version.header.at)
         return times

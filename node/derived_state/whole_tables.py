@@ -22,9 +22,10 @@ from comity.node.derived_state.versions import (
     list_latest_versions,
     list_records_across_coalitions,
 )
-from comity.node.store.rows import iter_pages
+from comity.node.store.rows import RecordRow, iter_pages
 from comity.node.store.state_rows import VersionRelationRow
 from comity.protocol.bodies.execution import MaterializationRecord
+from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.serialization.verified import AnyRecord
 
 _PAGE_ROWS: Final = 1000
@@ -53,14 +54,13 @@ NOW: Final = Moment(sys.maxsize, {})
 class PartitionWrite:
     """A version of a partition. Loading its record verifies a signature, which is too slow to repeat for thousands."""
 
-    at: int
-    row_number: int
-    partition: str
     core: CoalitionCore
-    id: bytes
+    row: RecordRow
+    body: MaterializationRecord
+    state: GovernanceState | None
 
     def load(self) -> CoalitionVersion:
-        return self.core, get_version_record(self.core, self.id)
+        return self.core, get_version_record(self.core, self.row.id)
 
 
 def _find_relation_row(core: CoalitionCore, version: Version) -> VersionRelationRow | None:
@@ -117,8 +117,8 @@ def list_partition_writes(core: CoalitionCore, asset: str, realm: str) -> list[P
             header = row.read_header()
             body = row.read_body(MaterializationRecord)
             if header and body and body.partition and header.realm == realm:
-                writes.append(PartitionWrite(row.at, row.row_number, body.partition, coalition, row.id))
-    return sorted(writes, key=lambda write: (write.at, write.row_number))
+                writes.append(PartitionWrite(coalition, row, body, header.governance))
+    return sorted(writes, key=lambda write: (write.row.at, write.row.row_number))
 
 
 def iter_partitioned_tables(inputs: Iterable[CoalitionVersion]) -> Iterator[CoalitionVersion]:

@@ -92,7 +92,9 @@ _VERSIONS: Final = (
     f"{_SELECT_RECORD_ROWS} versions CROSS JOIN records USING (row) WHERE coalition = :coalition"
 )
 VERSIONS: Final = f"{_VERSIONS} AND asset = :asset {_NEXT_PAGE}"
-VERSION_BEFORE: Final = f"{_VERSIONS} AND asset = :asset AND versions.row < :before AND at <= :at ORDER BY versions.row DESC LIMIT 1"
+VERSION_BEFORE: Final = (
+    f"{_VERSIONS} AND asset = :asset AND row < :before AND at <= :at ORDER BY row DESC LIMIT 1"
+)
 VERSIONS_WITH_SUBJECTS: Final = f"{_VERSIONS} AND has_subjects {_NEXT_PAGE}"
 DERIVED_VERSIONS: Final = (
     f"{_SELECT_RECORD_ROWS} inputs JOIN records USING (row) WHERE version = :version AND promoted = 1"

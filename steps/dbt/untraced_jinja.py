@@ -34,6 +34,9 @@ _STORING_WORDS: Final = frozenset(
     list_words("create or replace temp temporary table view if not exists as insert into select from sql")
     + list_words("materialized transient unlogged overwrite by name with alter rename to swap merge")
 )
+_NAMED_TABLE: Final = re.compile(r"""\b(?:from|join)\s+((?:[\w"`]+\.)*)["`]?(\w+)""")
+"""Matches the qualifiers and the name of a table that a query reads."""
+_CTE: Final = re.compile(r"""\b(\w+)["`]?\s*(?:\([^()]*\)\s*)?\bas\s*(?:materialized\s*)?\(""")
 
 
 def _join_tags(code: str) -> str:
@@ -81,3 +84,15 @@ def _replace_tag(tag: re.Match[str]) -> str:
     if re.search(r"^\{%-?\s*end(?:set|call)\b", tag[0]):
         return ";"
     return " sql " if _MODEL_QUERY.search(tag[0]) else " "
+
+
+def guess_table_names(sql: str) -> set[tuple[str, ...]]:
+    """Return the lowercase names that follow `from` or `join` in SQL that can't be parsed, except those of CTEs."""
+    sql = SQL_COMMENT.sub(" ", sql).lower()
+    ctes = set(_CTE.findall(sql))
+    tables = _NAMED_TABLE.findall(sql)
+    return {
+        (*re.findall(r"\w+", qualifiers), name)
+        for qualifiers, name in tables
+        if qualifiers or name not in ctes
+    }

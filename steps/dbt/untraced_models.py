@@ -30,9 +30,9 @@ from comity.steps.dbt.hook_sql import (
 from comity.steps.dbt.python_writes import list_python_statements
 from comity.steps.dbt.untraced_jinja import (
     JINJA,
-    SQL_COMMENT,
     changes_rows,
     fetches_values,
+    guess_table_names,
     list_calls,
     may_compute_reference,
 )
@@ -55,9 +55,6 @@ _VARIABLE: Final = re.compile(r"\{\{-?\s*(?:env_)?var\(.*\}\}", re.DOTALL)
 """Matches a hook whose whole statement is the value of a variable."""
 _STRING: Final = re.compile(r"""'[^']*'|"[^"]*\"""")
 _COMPUTED: Final = f"{PLACEHOLDER_PREFIX}computed"
-_NAMED_TABLE: Final = re.compile(r"""\b(?:from|join)\s+((?:[\w"`]+\.)*)["`]?(\w+)""", re.IGNORECASE)
-"""Matches the qualifiers and the name of a table that a query reads."""
-_CTE: Final = re.compile(r"""\b(\w+)["`]?\s*(?:\([^()]*\)\s*)?\bas\s*(?:materialized\s*)?\(""", re.IGNORECASE)
 _STORED_VALUE: Final = re.compile(
     r"\b(?:getvariable|current_setting|read_\w+|\w+_scan)\s*\(|(?<![\w'%])[$@]\w|\b(?:from|join)\s+'",
     re.IGNORECASE,
@@ -231,12 +228,9 @@ class UntracedModels:
         """Add a node whose SQL appears to name the table of another one, on which it doesn't depend."""
         if node.get("language") != "sql":
             return
-        sql = SQL_COMMENT.sub(" ", _remove_jinja(node["raw_code"]))
-        ctes = set(_CTE.findall(sql.lower()))
         named = set[str]()
-        for qualifiers, name in _NAMED_TABLE.findall(sql.lower()):
-            is_reference = qualifiers == f"{PLACEHOLDER_PREFIX}schema."
-            if not is_reference and (qualifiers or name not in ctes):
+        for *qualifiers, name in guess_table_names(_remove_jinja(node["raw_code"])):
+            if qualifiers != [f"{PLACEHOLDER_PREFIX}schema"]:
                 named.update(self._by_name.get(name, ()))
         named.difference_update([node["unique_id"]], node["depends_on"].get("nodes", ()))
         if tables := [key for key in named if key in self._manifest["nodes"]]:

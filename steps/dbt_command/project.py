@@ -116,6 +116,7 @@ class DbtProject:
             reads=self.parents[name],
             column_notes=notes,
             model_code=code,
+            is_dbt_model=True,
             keeps_rows=self.is_incremental(name),
             sign=detect_export("", group=self.get_group(name), folder=get_dbt_folder(self.get_node(name))),
             has_reader=name in self.read_assets,

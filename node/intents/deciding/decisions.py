@@ -73,6 +73,7 @@ from comity.node.intents.deciding.joint_decision import (
     CoalitionDecision,
     OutputKey,
 )
+from comity.node.intents.drafting.classified_partitions import add_classified_partitions
 from comity.node.intents.drafting.coalition_drafts import (
     CoalitionDraft,
     draft_coalition_intents,
@@ -113,7 +114,7 @@ def submit_step(core: CoalitionCore, request: StepRequest, defaults: StepDefault
         asset = resolve_asset_id(core, request.outputs[0].asset)
         request = replace(request, route=find_covering_route(core, asset, request.route))
     list_reads = find_filter_list_reads(core, request)
-    request = add_filter_list_inputs(core, request)
+    request = add_filter_list_inputs(core, add_classified_partitions(core, request))
     if not is_step_in_audit_mode(core, request):
         if request.imported_lists is not None:
             lists = list_step_filter_lists(core, request)

@@ -215,13 +215,15 @@ class Visits:
 
     def __init__(self, shop):
         self.shop = shop
-        self.column = "region"
 
-    def build(self, name, day):
+    def build(self, name, day, segment_class="plain"):
+        columns = [dg.TableColumn(name, "text") for name in ("id", "day")]
+        columns.append(dg.TableColumn("segment", "text", tags={"comity/data_class": segment_class}))
+
         @dg.asset(
             partitions_def=dg.StaticPartitionsDefinition(["mon", "tue"]),
             io_manager_key="warehouse",
-            metadata={"partition_expr": "day"},
+            metadata={"partition_expr": "day", "dagster/column_schema": dg.TableSchema(columns)},
         )
         def visits():
             return pd.DataFrame({"id": [1, 2], "segment": ["north", "south"], "day": day})
@@ -273,4 +275,26 @@ def test_copy_of_an_outdated_partition_stays_outdated_after_a_backfill_and_a_res
     visits.shop.harness.restart(visits.shop.node)
 
     assert not visits.build("feed", "tue")
+    assert not has_feed(visits.shop)
+
+
+@pytest.mark.parametrize("steps", [["daily", "feed"], ["daily feed"]])
+def test_model_inherits_the_class_of_another_partition_of_a_source(visits, steps):
+    write_reader_of_visits(visits.shop, "table")
+    assert visits.build("visits", "mon", "personal")
+    assert visits.build("visits", "tue")
+
+    assert [visits.build(step, "tue") for step in steps] == [step == "daily" for step in steps]
+    assert not has_feed(visits.shop)
+
+    assert visits.build("visits", "mon")
+    assert all(visits.build(step, "tue") for step in steps)
+
+
+def test_export_cannot_read_a_view_of_a_source_that_has_gained_a_personal_partition(visits):
+    write_reader_of_visits(visits.shop, "view")
+    assert all(visits.build(name, "mon") for name in ("visits", "daily"))
+    assert visits.build("visits", "tue", "personal")
+
+    assert not visits.build("feed", "mon")
     assert not has_feed(visits.shop)

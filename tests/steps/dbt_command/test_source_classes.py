@@ -354,7 +354,7 @@ def test_name_that_is_personal_in_one_input_of_a_python_model_is_harmless_in_ano
 
 @pytest.mark.parametrize("runner", ["command", "dagster"])
 @pytest.mark.parametrize("table", ["initials", "{{ target.schema }}.{{ var('table', 'INITIALS') }}"])
-def test_export_cannot_depend_on_a_table_that_is_read_without_ref(gym, runner, table):
+def test_model_cannot_read_a_table_without_ref(gym, runner, table):
     gym.dbt("build").expect(0)
     query = f"{TABLE}select id, area from {table}"
     gym.write(between=query, unexported=query, feed=select("between", materialized="table"))
@@ -362,7 +362,24 @@ def test_export_cannot_depend_on_a_table_that_is_read_without_ref(gym, runner, t
     assert not gym.build(runner)
 
     assert not has_feed(gym)
-    assert gym.query("select count(*) from unexported") == [(60,)]
+    assert not gym.query("from information_schema.tables where table_name = 'unexported'")
+
+
+def test_internal_model_may_read_an_outside_table_that_is_named_like_a_model(gym):
+    gym.query("create table raw.initials as select 1 as id; create table main.zones as select 2 as id")
+    gym.write(
+        zones="{{ config(schema='marts') }} select * from zones",
+        both_outside="select * from raw.initials union all select * from zones",
+    )
+
+    gym.dbt("build").expect(0, both_outside="success")
+
+
+def test_query_that_cannot_be_parsed_cannot_read_a_table_without_ref(gym):
+    gym.dbt("build").expect(0)
+    gym.write(between=f"{TABLE}select id, 5! as factorial from initials")
+
+    gym.dbt("build", "--select", "between").expect(1, between="error")
 
 
 @pytest.mark.parametrize("table", ["query_table('main.initials')", "raw.initials"])
@@ -378,7 +395,7 @@ def test_table_that_was_read_without_ref_cannot_be_exported_later(gym):
     gym.write(holders=TABLE + "select id, surname as holder from {{ ref('staged') }}")
     gym.dbt("build").expect(0)
     gym.write(between=TABLE + "select id, holder as area from {{ target.schema }}.holders")
-    gym.dbt("build", "--select", "between").expect(0)
+    gym.dbt("--unbound-reads", "allow", "build", "--select", "between").expect(0)
     gym.write(feed=select("between", materialized="table"))
 
     gym.dbt("build", "--select", "feed").expect(1)

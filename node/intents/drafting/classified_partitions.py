@@ -1,0 +1,75 @@
+"""Adds to a dbt step's inputs the other partitions from which its models could get a class or an owner.
+
+A model's SQL can read every row of a source, whichever partitions Dagster maps to it. Citing them all would make each
+record grow with the table, so one partition represents all those that have the same classes and owners.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection
+from dataclasses import replace
+
+from comity.attestation.evaluation.inherited_classes import get_column_labels
+from comity.node.client.step_schemas import InputSpec, StepRequest
+from comity.node.core.core import CoalitionCore
+from comity.node.derived_state.assets import require_governance, resolve_asset_id
+from comity.node.derived_state.whole_tables import PartitionWrite, is_dbt_build, list_partition_writes
+from comity.protocol.decision_inputs.column_classes import PLAIN
+from comity.protocol.serialization.identifiers import PRODUCTION
+
+
+def add_classified_partitions(core: CoalitionCore, request: StepRequest) -> StepRequest:
+    """Return a copy of a step request that also reads those partitions, if the step builds dbt models."""
+    if not any(output.is_dbt_model for output in request.outputs):
+        return request
+    cited = defaultdict[str, set[str]](set)
+    for entry in request.inputs:
+        if entry.partition:
+            cited[entry.asset].add(entry.partition)
+    added = [
+        InputSpec(name, partition)
+        for name, partitions in cited.items()
+        for partition in _select_partitions(core, resolve_asset_id(core, name), partitions)
+    ]
+    return replace(request, inputs=[*request.inputs, *added])
+
+
+def _select_partitions(core: CoalitionCore, asset: str, cited: Collection[str]) -> list[str]:
+    writes = list_partition_writes(core, asset, PRODUCTION)
+    if not writes or writes[-1].row.member != core.identity.member or is_dbt_build(*writes[-1].load()):
+        return []
+
+    # Examine the cited partitions first, and then the others from the newest to the oldest.
+    latest = {write.body.partition: write for write in writes}
+    ordered = sorted(latest.values(), key=lambda write: (write.body.partition not in cited, -write.row.at))
+    distinct: dict[object, PartitionWrite] = {}
+    for write in ordered:
+        if state := write.state:
+            distinct.setdefault((state.owners, state.data_classes, state.column_classes), write)
+    columns = sorted({name for write in latest.values() for name in write.body.content.columns})
+
+    selected: list[str] = []
+    covered = set[tuple[str, ...]]()
+    for write in distinct.values():
+        labels = _list_labels(write, columns)
+        if write.body.partition not in cited and not labels <= covered:
+            selected.append(write.body.partition)
+        covered |= labels
+    return selected
+
+
+def _list_labels(write: PartitionWrite, columns: list[str]) -> set[tuple[str, ...]]:
+    """Return the owners and classes that a reader would inherit from a version, if it had all of these columns."""
+    state = write.state
+    if state is None:
+        return set()
+    labels: set[tuple[str, ...]] = {("owner", owner) for owner in state.owners}
+    labels.update(("data", name) for name in state.data_classes)
+    by_column = get_column_labels(
+        require_governance(write.core), state.column_classes, columns, write.body.asset
+    )
+    labels.update(
+        ("column", name, label) for name in by_column for label, _ in by_column[name] if label != PLAIN
+    )
+    return labels
