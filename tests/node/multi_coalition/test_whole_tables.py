@@ -120,6 +120,7 @@ def test_copy_of_a_table_with_an_outdated_partition_stays_outdated(study_harness
     warehouse.build("daily", ["tue"])
     for day in DAYS:
         warehouse.load(day)
+    study_harness.restart(warehouse.node)
 
     assert not warehouse.export("tue")
 
