@@ -266,6 +266,7 @@ TABLES: Final = {
     "untraced_builds": TableRetentionRule(),
     "hook_targets": TableRetentionRule(),
     "audited_classes": TableRetentionRule(),
+    "adopted_sources": TableRetentionRule(),
     # Metadata about the store itself
     "facts": TableRetentionRule("renewed", new_key="changes"),
     "cursors": TableRetentionRule(),

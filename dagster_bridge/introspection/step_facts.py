@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Final
+from zlib import crc32
 
 import dagster as dg
 
@@ -120,12 +121,29 @@ def collect_step_facts(
         together=not is_dbt,
         unloaded=[] if is_dbt else _list_unloaded_inputs(context),
         test_sign=detect_test_sign(has_ephemeral_instance=context.instance.is_ephemeral),
+        materialized=_list_materialized_partitions(context, input_keys) if is_dbt else {},
     )
     return StepFacts(
         request,
         ancestors=collect_output_and_upstream_ids(graph, keys, input_keys)[1],
         run_assets=tuple(sorted(get_step_asset_id(context, key) for key in selected)),
     )
+
+
+def _list_materialized_partitions(
+    context: StepExecutionContext, keys: Collection[dg.AssetKey]
+) -> dict[str, list[int]]:
+    graph = context.job_def.asset_layer.asset_graph
+    materialized: dict[str, list[int]] = {}
+    for key in filter(graph.has, keys):
+        node = graph.get(key)
+        if node.partitions_def is not None and DBT_ID not in node.metadata:
+            defined = node.partitions_def.get_partition_keys(dynamic_partitions_store=context.instance)
+            partitions = context.instance.get_materialized_partitions(key).intersection(defined)
+            materialized[get_step_asset_id(context, key)] = sorted(
+                crc32(each.encode()) for each in partitions
+            )
+    return materialized
 
 
 def _list_unloaded_inputs(context: StepExecutionContext) -> list[str]:

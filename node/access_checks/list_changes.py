@@ -105,8 +105,8 @@ class ListChanges:
         add_filter = f"{setting} to the policy entry of {name}"
         if applied.code == FIXED and applied.columns:
             add_filter += (
-                f". Any column that {self._format_name(applied.table)} lacks may be derived from the unmasked values,"
-                " so mask such columns too, or compute them from an internal table that has neither kind"
+                ". A column with a new name may be derived from the unmasked values, so it needs a mask too, unless you"
+                " compute it from an internal table that leaves those values out"
             )
         if applied.read_in_full and not applied.retained_by:
             source = self._format_name(applied.read_in_full)
@@ -123,7 +123,7 @@ class ListChanges:
         source = self._format_name(applied.retained_by)
         model = self._find_model(applied.retained_by)
         if not model:
-            return f"Empty {source} and materialize it again, or add {add_filter}."
+            return f"Empty {source} and materialize it again (in dbt, pass `--full-refresh`), or add {add_filter}."
         # A snapshot's history can't be rebuilt, and a model that retains rows can't apply a list.
         if model.startswith("snapshot."):
             if table == applied.retained_by:

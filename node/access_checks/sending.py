@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from itertools import product
 
 from comity.node.access_checks.authorization import iter_unmet_conditions
@@ -41,6 +42,14 @@ from comity.node.messages.escaping import quote_for_shell, quote_if_needed
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.bodies.execution import Start
 from comity.protocol.bodies.outcome import Obligation
+
+
+@dataclass(frozen=True, slots=True)
+class RetentionRefusals:
+    """The `refused_if_retained` and `refused_if_changed` of a `StartResponse`."""
+
+    if_retained: dict[str, dict[str, str]] = field(default_factory=dict[str, dict[str, str]])
+    if_changed: dict[str, dict[str, str]] = field(default_factory=dict[str, dict[str, str]])
 
 
 class ListChangedError(RequestRefusedError):
@@ -101,7 +110,7 @@ def require_sendable(
 
 def check_step_start(
     core: CoalitionCore, home: NodeDirectory, request: StartRequest, refusals: OutputRefusals
-) -> dict[str, dict[str, str]]:
+) -> RetentionRefusals:
     """Call `require_step_may_proceed`, unless the request only adds outputs to a step that has already passed it."""
     permits = list_step_permits(core, parse_hex_id(request.intent, "intent"))
     # A retry reuses its permit, which may already have the report of an earlier refusal.
@@ -110,7 +119,7 @@ def check_step_start(
     )
     has_started = any(isinstance(record.body, Start) for record in records)
     if has_started and not (request.inputs or request.lists or request.may_send):
-        return {}
+        return RetentionRefusals()
     return require_step_may_proceed(
         core,
         home,
@@ -131,7 +140,7 @@ def require_step_may_proceed(
     may_send: bool = False,
     defined_assets: Mapping[str, bool] | None = None,
     refusals: OutputRefusals | None = None,
-) -> dict[str, dict[str, str]]:
+) -> RetentionRefusals:
     """Refuse a step that relies on an untrusted list, or that would export or upload outdated rows.
 
     Args:
@@ -146,7 +155,7 @@ def require_step_may_proceed(
         `RequestRefusedError`: as for `require_sendable`.
     """
     if not permits:
-        return {}
+        return RetentionRefusals()
     realm = permits[0].intent.header.realm
     step = StepLists(core, permits, may_send=may_send, defined_assets=defined_assets)
     return check_step_lists(core, home, step, realm, reports, defined_assets, refusals or OutputRefusals())
@@ -160,7 +169,7 @@ def check_step_lists(
     reports: Sequence[ListReport],
     defined_assets: Mapping[str, bool] | None,
     refusals: OutputRefusals,
-) -> dict[str, dict[str, str]]:
+) -> RetentionRefusals:
     """Run the checks of `require_step_may_proceed`. Audit mode runs them too, with predicted permits."""
     for asset in sorted(step.list_relied_lists()):
         with refusals.catch(step.list_outputs_relying_on, asset):
@@ -178,20 +187,21 @@ def check_step_lists(
             _require_access(core, versions)
     require_step_waived(step, refusals)
     if not step.has_masks_or_filters:
-        return {}
+        return RetentionRefusals()
 
     changes = ListChanges(core, home, realm)
     _require_current_uploads(core, changes, step, refusals)
 
-    refused_if_retained: dict[str, dict[str, str]] = {}
+    conditional = RetentionRefusals()
     for table in step.list_sent_outputs():
         if error := _find_list_refusal(core, changes, step, table, defined_assets or {}):
             refusals.refuse([table], error)
-        for source, lists in step.find_retainable_lists(table).items():
-            if outdated := changes.find_outdated(lists):
-                message = f"{changes.describe(table, outdated)} {changes.advise(table, outdated)}"
-                refused_if_retained.setdefault(table, {})[source] = message
-    return refused_if_retained
+        for is_changed, messages in ((False, conditional.if_retained), (True, conditional.if_changed)):
+            for source, lists in step.find_retainable_lists(table, is_changed=is_changed).items():
+                if outdated := changes.find_outdated(lists):
+                    message = f"{changes.describe(table, outdated)} {changes.advise(table, outdated)}"
+                    messages.setdefault(table, {})[source] = message
+    return conditional
 
 
 def _find_list_refusal(

@@ -424,13 +424,14 @@ async def start_output(at: NodeContextParam, body: StartRequest) -> Response:
         warnings = (
             require_reliable_inputs(at.core, intent, request.inputs, refusals) if request.inputs else []
         )
-        refused_if_retained = check_step_start(at.core, at.dependencies.home, request, refusals)
+        conditional = check_step_start(at.core, at.dependencies.home, request, refusals)
         refusals.require_remaining_output(at.core, intent)
         response = sealing_keys.record_start_and_issue_key(at.core, at.dependencies.home, request, since)
         return replace(
             response,
             warnings=warnings,
-            refused_if_retained=refused_if_retained,
+            refused_if_retained=conditional.if_retained,
+            refused_if_changed=conditional.if_changed,
             refused_outputs=refusals.causes,
             people=build_person_terms(
                 at.core, at.dependencies.home, intent, resolve_asset_id(at.core, request.asset)

@@ -76,6 +76,8 @@ class PermitValues:
     """Warnings about inputs whose pseudonyms may not match in a join, and opt-out lists that have lost entries."""
     refused_if_retained: dict[str, dict[str, str]] = field(default_factory=dict[str, dict[str, str]])
     """Always empty in responses. The step copies it from its `StartResponse`."""
+    refused_if_changed: dict[str, dict[str, str]] = field(default_factory=dict[str, dict[str, str]])
+    """Always empty in responses, and copied like `refused_if_retained`."""
     people: dict[str, PersonTerms] = field(default_factory=dict[str, PersonTerms])
     """The outputs to index by person, keyed by ID. Always empty in responses, and copied like `refused_if_retained`."""
 

@@ -341,6 +341,8 @@ class StepRequest:
     """The filter lists that this run of `comity export` read with `--list`. Null for other steps, and before 0.9.0."""
     defined_assets: dict[str, bool] | None = None
     """As in `StartRequest`. A step in audit mode has no start, so it repeats its request with this field."""
+    materialized: dict[str, list[int]] = field(default_factory=dict[str, list[int]])
+    """For the partitioned sources of dbt models, the CRC-32 of each partition key that Dagster has materialized."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -642,6 +644,8 @@ class StartResponse:
     """The exports that must not be written if one of the step's outputs retains its rows, because a filter list has
     changed. Each export's ID maps to the IDs of those outputs, each with the message for the refusal.
     """
+    refused_if_changed: dict[str, dict[str, str]] = field(default_factory=dict[str, dict[str, str]])
+    """The same for an output that retains rows which no longer match its record."""
     refused_outputs: dict[str, CodedReason] = field(default_factory=dict[str, CodedReason])
     """With `can_stop_outputs`, the outputs that must not be written because of their inputs or lists, keyed by ID. If
     no other output would remain, the node refuses the start instead.

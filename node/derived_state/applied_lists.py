@@ -11,11 +11,11 @@ So is a flag filter whose rows another table retains, because a flag that is set
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
-from itertools import islice, product
+from itertools import chain, islice, product
 from typing import Final
 from weakref import WeakKeyDictionary
 
@@ -31,6 +31,13 @@ from comity.node.derived_state.filter_lists import (
 )
 from comity.node.derived_state.renamed_tables import RenamedTables
 from comity.node.derived_state.stricter_rules import list_added_obligations
+from comity.node.derived_state.unobserved_rows import (
+    PossibleCopies,
+    adopts_new_rows,
+    list_adopted_sources,
+    list_upstream_assets,
+    retains_unobserved_rows,
+)
 from comity.node.derived_state.versions import (
     CoalitionVersion,
     Version,
@@ -44,6 +51,7 @@ from comity.node.derived_state.whole_tables import (
     find_last_writes,
     is_dbt_build,
     is_dbt_model,
+    is_in_same_table,
     iter_partitioned_tables,
     list_partition_writes,
     list_step_moments,
@@ -122,6 +130,7 @@ class _Sources:
 
     Attributes:
         unknown: The filters that are missing, or whose records the node lacks.
+        unobserved: The masks and filters upstream that rows from outside Comity may have missed.
         partitions: The lists of all partitions of the tables that dbt has read but didn't build, by asset ID.
     """
 
@@ -129,6 +138,7 @@ class _Sources:
     inputs: list[CoalitionVersion] = field(default_factory=list[CoalitionVersion])
     retained: list[CoalitionVersion] = field(default_factory=list[CoalitionVersion])
     unknown: set[AppliedList] = field(default_factory=set[AppliedList])
+    unobserved: set[AppliedList] = field(default_factory=set[AppliedList])
     partitions: dict[str, set[AppliedList]] = field(default_factory=dict[str, set[AppliedList]])
 
 
@@ -152,6 +162,8 @@ class ListTracer:
         self._core = core
         self._may_be_filtered: dict[str, bool] = {}
         self._histories: dict[tuple[str, str], list[tuple[PartitionWrite, frozenset[AppliedList]]]] = {}
+        self._copies = PossibleCopies(core)
+        self.find_current_lists = cache(self._search_current_lists)
         self._list_earlier_names = cache(RenamedTables().list_earlier_names)
         epochs = {coalition.record_set.epoch.id for coalition in core.coalitions}
         if core.coalitions not in _CACHE or _CACHE[core.coalitions][0] != epochs:
@@ -192,6 +204,32 @@ class ListTracer:
             for pair in sources.retained:
                 lists |= self.trace(*pair, is_retained=True)
         return lists
+
+    def list_missed(
+        self, table: str, columns: Iterable[str], upstream: Mapping[str, set[str]], *, is_retained: bool
+    ) -> set[AppliedList]:
+        """Return the masks and filters upstream of a table, as missing from its rows.
+
+        Args:
+            upstream: The IDs of the assets upstream of the table, and of any others whose records don't show that yet.
+        """
+        names = normalize_names(columns)
+        missed = set[AppliedList]()
+        for applied in chain.from_iterable(map(self.find_current_lists, upstream[table])):
+            missing = replace(applied, is_missing=True, retained_by=table if is_retained else "")
+            # A class follows the values by itself, so only a mask of named columns is traced.
+            if applied.code != FIXED or (applied.columns and not names):
+                missed.add(missing)
+            elif applied.columns:
+                copies = self._copies.select(names, applied.table, applied.columns, upstream)
+                if copies:
+                    others = tuple(sorted(names - copies))
+                    missed.add(replace(missing, columns=tuple(sorted(copies)), other_columns=others))
+        return missed
+
+    def _search_current_lists(self, table: str) -> set[AppliedList]:
+        obligations = find_current_list_obligations(self._core, table, (*LIST_FILTERS, *LISTLESS_OBLIGATIONS))
+        return find_own_lists(self._core, table, obligations, ())
 
     def _trace_all(self, core: CoalitionCore, version: Version) -> frozenset[AppliedList]:
         """Trace a version, including the lists that aren't relevant to this request."""
@@ -253,7 +291,12 @@ class ListTracer:
             if tables := list(iter_partitioned_tables(inputs)):
                 moments = list_step_moments(core, version)
                 self._add_whole_tables(sources, tables, moments, by_dbt=is_dbt_model(core, version))
-            self._add_earlier_writes(sources, core, version)
+            self._add_earlier_writes(sources, core, version, inputs)
+            upstream = list_adopted_sources(core, version.body.asset)
+            if upstream and adopts_new_rows(core, version):
+                sources.unobserved |= self.list_missed(
+                    slot[0], version.body.content.columns, {slot[0]: upstream}, is_retained=False
+                )
         return sources
 
     def _add_whole_tables(
@@ -265,6 +308,7 @@ class ListTracer:
         by_dbt: bool,
     ) -> None:
         """Add the other partitions of the tables that dbt reads or builds, as they were at each moment."""
+        last_writes = defaultdict[str, list[CoalitionVersion]](list)
         for (core, cited), moment in product(tables, moments):
             asset = cited.body.asset
             realm = cited.header.realm
@@ -272,11 +316,19 @@ class ListTracer:
             if not moment.is_after(core, cited.header.at, core.store.get_row_number(cited.id)):
                 continue
             if is_dbt_build(core, cited):
-                sources.inputs += find_last_writes(core, asset, realm, moment)
+                last_writes[asset] += find_last_writes(core, asset, realm, moment)
             elif by_dbt:
                 sources.partitions.setdefault(asset, set()).update(
                     self._trace_partitions(asset, realm, moment)
                 )
+
+        # The last build accounts for the cited ones, or has replaced their rows.
+        sources.inputs = [
+            pair
+            for pair in sources.inputs
+            if not is_in_same_table(pair, last_writes.get(pair[1].body.asset, ()))
+        ]
+        sources.inputs += chain.from_iterable(last_writes.values())
 
     def _trace_partitions(self, asset: str, realm: str, moment: Moment) -> frozenset[AppliedList]:
         """Return the lists of a table's partitions at a moment, given that a write replaces only its own partition."""
@@ -300,7 +352,9 @@ class ListTracer:
                 return lists
         return frozenset()
 
-    def _add_earlier_writes(self, sources: _Sources, core: CoalitionCore, version: Version) -> None:
+    def _add_earlier_writes(
+        self, sources: _Sources, core: CoalitionCore, version: Version, inputs: Sequence[CoalitionVersion]
+    ) -> None:
         """Add the earlier writes to a version's table whose rows the table still contains."""
         body = version.body
         if not body.partition and not _has_older_rows(version):
@@ -311,8 +365,9 @@ class ListTracer:
             writes = find_last_writes(core, body.asset, version.header.realm, Moment.from_records(records))
         if not writes or not (body.partition or any(each.body.partition for _, each in writes)):
             previous = core.record_set.get(body.previous, MaterializationRecord) if body.previous else None
-            if previous is not None and _has_older_rows(version):
-                sources.retained.append((core, previous))
+            writes = [(core, previous)] if previous else []
+            if _has_older_rows(version):
+                sources.retained += writes
         # Earlier releases gave partitions no media type.
         elif _has_older_rows(version) or not body.content.media_type:
             self._add_retained_table(sources, writes)
@@ -321,6 +376,11 @@ class ListTracer:
             intents = {record.body.intent for _, record in records}
             sources.inputs += (
                 pair for pair in writes if pair[1].body.intent in intents or is_adopted(core, body)
+            )
+        if _has_older_rows(version) and retains_unobserved_rows(core, version, writes):
+            upstream = {body.asset: list_upstream_assets(inputs)}
+            sources.unobserved |= self.list_missed(
+                body.asset, body.content.columns, upstream, is_retained=True
             )
 
     def _add_retained_table(self, sources: _Sources, writes: Sequence[CoalitionVersion]) -> None:
@@ -419,10 +479,11 @@ def drop_reapplied(
     remaining: set[AppliedList] = set()
     for each in inherited:
         own_columns = filtered.get((each.asset, each.code))
-        if not each.asset:
+        if each.is_applied_flag:
             # A later filter would see only the flag that the rows had when they were retained.
-            if each.is_applied_flag or _lacks_treatment(each, own_columns, names):
-                remaining.add(each)
+            remaining.add(each)
+        elif not each.asset:
+            remaining.update(_list_untreated(each, own_columns, names))
         elif own_columns is None:
             remaining.add(each)
         elif own_columns and each.columns:
@@ -432,21 +493,25 @@ def drop_reapplied(
     return remaining
 
 
-def _lacks_treatment(missing: AppliedList, own_columns: set[str] | None, names: set[str]) -> bool:
-    """Check whether a table with the columns `names` still lacks a mask or flag filter that is missing upstream."""
+def _list_untreated(missing: AppliedList, own_columns: set[str] | None, names: set[str]) -> list[AppliedList]:
+    """Return a mask or flag filter that is missing upstream, if a table with the columns `names` still lacks it."""
     if not missing.columns:
-        return own_columns is None
+        return [missing] if own_columns is None else []
     treated = own_columns or set[str]()
     untreated = set(missing.columns) - treated
     if missing.code != FIXED or not names:
-        return bool(untreated)
+        return [missing] if untreated else []
 
-    # A snapshot's history can't be masked afterward, so it is enough to leave the column out.
-    if missing.retained_by:
-        untreated &= names
     # A column that the masked table doesn't have may be derived from the one that lacks the mask.
     new_names = names.difference(missing.columns, missing.other_columns, _SNAPSHOT_COLUMNS)
-    return bool(untreated or new_names - treated)
+    if not missing.retained_by:
+        return [missing] if untreated or new_names - treated else []
+    # A snapshot's history can't be masked afterward, so it is enough to leave the columns out.
+    untreated = (untreated & names) | (new_names - treated)
+    other_columns = tuple(sorted(names - untreated))
+    return (
+        [replace(missing, columns=tuple(sorted(untreated)), other_columns=other_columns)] if untreated else []
+    )
 
 
 def normalize_names(columns: Iterable[str]) -> set[str]:
@@ -454,7 +519,7 @@ def normalize_names(columns: Iterable[str]) -> set[str]:
 
 
 def _combine_inputs(sources: _Sources, known: Mapping[bytes, frozenset[AppliedList]]) -> set[AppliedList]:
-    inherited = {each for each in sources.unknown if not each.is_missing}
+    inherited = sources.unobserved | {each for each in sources.unknown if not each.is_missing}
     for _, source in sources.inputs:
         inherited |= known.get(source.id, frozenset())
     for asset, lists in sources.partitions.items():

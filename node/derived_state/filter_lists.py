@@ -74,19 +74,27 @@ def find_withdrawal_period_days(core: CoalitionCore, table: str, list_id: str, c
     ]
 
 
-def find_current_list_obligations(core: CoalitionCore, asset: str) -> list[Obligation]:
-    """Return the filter list obligations that the policies of the node's active coalitions can place on an asset."""
+def find_current_list_obligations(
+    core: CoalitionCore, asset: str, codes: tuple[str, ...] = LIST_FILTERS
+) -> list[Obligation]:
+    """Return the list filters, or the obligations with `codes`, that the active policies can place on an asset."""
     obligations: list[Obligation] = []
     for coalition in core.coalitions.list_active_cores():
         for policy in coalition.policies:
-            obligations += find_filter_list_obligations(policy, asset)
+            obligations += find_filter_list_obligations(policy, asset, codes)
     return obligations
 
 
-def find_filter_list_obligations(bundle: CompiledPolicy, asset: str) -> list[Obligation]:
-    """Return the filter list obligations that a policy's rules can place on an asset."""
+def find_filter_list_obligations(
+    bundle: CompiledPolicy, asset: str, codes: tuple[str, ...] = LIST_FILTERS
+) -> list[Obligation]:
+    """Return the same for the obligations that one policy's rules can place on an asset."""
     rule = bundle.find_asset_rule(asset)
-    demands = _index_rules_by_pattern(encode(bundle.policy)).get(rule.pattern, []) if rule is not None else []
+    demands = (
+        _index_rules_by_pattern(encode(bundle.policy), codes).get(rule.pattern, [])
+        if rule is not None
+        else []
+    )
     return [
         obligation
         for obligation, parsed_rule in demands

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cache, cached_property
+from functools import cache, cached_property, partial
 
 from comity.attestation.evaluation.claims import list_permitted_groups
 from comity.node.client.delivery_schemas import EXPORT_ORCHESTRATOR
@@ -27,7 +27,9 @@ from comity.node.derived_state.filter_lists import (
 from comity.node.derived_state.renamed_tables import list_earlier_export_names, list_unwritten_filtered_tables
 from comity.node.derived_state.salting import PermittedIntent
 from comity.node.derived_state.sealing import iter_permitted_inputs
+from comity.node.derived_state.unobserved_rows import list_upstream_assets, may_have_unobserved_rows
 from comity.node.derived_state.versions import CoalitionVersion, Version, list_latest_versions
+from comity.node.derived_state.whole_tables import NOW, find_last_writes
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.decision_inputs.extracts import ORCHESTRATOR, get_extract_source
 from comity.protocol.pooling.records import OFFER_EXTRACT_MEDIA_TYPE
@@ -91,6 +93,8 @@ class StepLists:
         self._trace_latest = cache(self._trace_latest_versions)
         self._trace_inputs = cache(self._trace_input_rows)
         self._realm = permits[0][1].header.realm
+        self._find_last_writes = cache(partial(find_last_writes, core, realm=self._realm, moment=NOW))
+        self._list_upstream = cache(self._collect_upstream_assets)
         run = permits[0][1].body.run
         # An adoption sends nothing, and its only inputs are its lists and the versions that it replaces.
         self._may_send = may_send and not run.is_adoption
@@ -234,11 +238,20 @@ class StepLists:
             lists |= drop_reapplied(self._trace_inputs(source), reapplied, self._outputs[table].columns)
         return lists
 
-    def find_retainable_lists(self, table: str) -> dict[str, set[AppliedList]]:
-        """Return the lists that an output would also inherit if it, or another output upstream, retained its rows."""
+    def find_retainable_lists(self, table: str, *, is_changed: bool = False) -> dict[str, set[AppliedList]]:
+        """Return the lists that an output would also inherit if it, or another output upstream, retained its rows.
+
+        With `is_changed`, assume that something else has written those rows since their record.
+        """
         by_source: dict[str, set[AppliedList]] = {}
+        has_rules_upstream = any(map(self._tracer.find_current_lists, self._list_upstream(table)))
         for source, reapplied in self._trace_parents(table):
-            lists = drop_reapplied(self._trace_latest(source), reapplied, self._outputs[table].columns)
+            retained = self._trace_latest(source)
+            if has_rules_upstream and (
+                is_changed or may_have_unobserved_rows(self._find_last_writes(source))
+            ):
+                retained = retained | self._list_missed(source, table)
+            lists = drop_reapplied(retained, reapplied, self._outputs[table].columns)
             by_source.setdefault(source, set()).update(lists)
         return by_source
 
@@ -408,6 +421,23 @@ class StepLists:
         return is_export(self._core, pair[1].body.asset) or any(
             each.is_exported for each in self._tracer.trace(*pair)
         )
+
+    def _list_missed(self, source: str, export: str) -> set[AppliedList]:
+        """Return the masks and filters that the existing rows of an output lack, if no governed step wrote them."""
+        columns = [
+            name for _, version in self._find_last_writes(source) for name in version.body.content.columns
+        ]
+        # Without a record, its columns are unknown, so examine those of the export.
+        examined = source if columns else export
+        upstream = {name: self._list_upstream(name) for name, _ in self._trace_parents(examined)}
+        return self._tracer.list_missed(
+            source, columns or self._outputs[export].columns, upstream, is_retained=True
+        )
+
+    def _collect_upstream_assets(self, table: str) -> set[str]:
+        outputs = {source for source, _ in self._trace_parents(table)}
+        inputs = (pair for source in outputs for pair in self._list_table_inputs(self._outputs[source]))
+        return (outputs | list_upstream_assets(inputs)) - {table}
 
     def _trace_input_rows(self, table: str) -> set[AppliedList]:
         output = self._outputs[table]

@@ -84,6 +84,14 @@ def is_dbt_build(core: CoalitionCore, version: Version) -> bool:
     return row is not None and body.generation <= row.generation
 
 
+def is_in_same_table(version: CoalitionVersion, others: Collection[CoalitionVersion]) -> bool:
+    """Check whether dbt built a version and at least one other, all with the same target."""
+    if not others or not all(is_dbt_build(*pair) for pair in (version, *others)):
+        return False
+    rows = (_find_relation_row(*pair) for pair in (version, *others))
+    return len({row.relation for row in rows if row}) == 1
+
+
 def list_step_moments(core: CoalitionCore, version: Version) -> list[Moment]:
     """Return when a version was recorded and, unless its intent has been pruned, when its step began."""
     records = list_records_across_coalitions(core, version)

@@ -317,6 +317,14 @@ class HookTargetRow(NodeRow, frozen=True):
     inputs: bytes
 
 
+class AdoptedSourcesRow(NodeRow, frozen=True):
+    """The IDs of the assets upstream of an adopted one, as JSON. See `node/derived_state/unobserved_rows.py`."""
+
+    table = "adopted_sources"
+    asset: str
+    sources: bytes
+
+
 class AuditedClassesRow(NodeRow, frozen=True):
     """The classes of an asset's builds in audit mode, as JSON. See `node/derived_state/audited_classes.py`."""
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-SCHEMA_VERSION: Final = 16
+SCHEMA_VERSION: Final = 17
 """The current schema version. A store with a higher version was written by a newer release, and is not opened.
 
 Version 14 adds no table. It keeps earlier releases, which would ignore the node-wide database, from opening a store
@@ -251,6 +251,8 @@ CREATE TABLE untraced_builds (
     realm VARCHAR, asset VARCHAR, name VARCHAR, intents BLOB, build BLOB, PRIMARY KEY (realm, asset, name));
 CREATE TABLE hook_targets (realm VARCHAR, node VARCHAR, inputs BLOB, PRIMARY KEY (realm, node));
 CREATE TABLE audited_classes (asset VARCHAR, coalition BLOB, classes BLOB, PRIMARY KEY (asset, coalition))""",
+    17: """
+CREATE TABLE adopted_sources (asset VARCHAR PRIMARY KEY, sources BLOB)""",
 }
 """The table definitions, by the schema version that introduced them. Statements are separated by a semicolon at the end
 of a line.

@@ -19,6 +19,7 @@ from comity.node.client.permit_values import PermitValues
 from comity.node.client.problems import format_truncated_list
 from comity.node.client.relation_schemas import UntracedBuild
 from comity.node.client.stored_data_schemas import Relation
+from comity.protocol.bodies.engine_media_types import CHANGED_ROWS_SUFFIX
 from comity.protocol.decision_inputs.masked_columns import clear_applied_lists
 from comity.protocol.serialization.name_escaping import AssetName
 from comity.steps.dbt import error_hints
@@ -363,9 +364,9 @@ class PermitEnforcer:
         try:
             self._check_relations(model, permitted)
             self._check_settings(model, permitted)
-            self._require_no_outdated_rows(permitted)
             stored_query.require_recorded_query()
             self._check_unrecorded_rows(model, permitted)
+            self._require_no_outdated_rows(permitted)
             if model.has_pre_hooks:
                 self._check_before_pre_hooks(model, permitted)
             self._restrict_query(model, permitted)
@@ -416,10 +417,10 @@ class PermitEnforcer:
     def _require_no_outdated_rows(self, permitted: PermittedOutput) -> None:
         """Refuse an export if it, or a model upstream, retains rows that the node has found to be outdated."""
         values = self._plan.values or PermitValues()
-        refusals = values.refused_if_retained.get(permitted.asset)
-        if not refusals:
-            return
         for model_id, source in self._plan.models.items():
+            is_changed = model_id in self._untraced.with_changed_rows
+            by_export = values.refused_if_changed if is_changed else values.refused_if_retained
+            refusals = by_export.get(permitted.asset, {})
             if source.asset in refusals and self._keeps_older_rows.get(model_id):
                 raise UnwritableError(CodedReason("input_without_lineage", message=refusals[source.asset]))
 
@@ -678,6 +679,8 @@ class PermitEnforcer:
             has_other_rows = model.reads_itself or model.settings.has_foreign_rows
             self._keeps_older_rows[model.id] = model.has_kept_rows or has_other_rows
         has_older_rows = self._keeps_older_rows.get(model.id, False)
+        if has_older_rows and model.id in self._untraced.with_changed_rows:
+            content = replace(content, media_type=content.media_type + CHANGED_ROWS_SUFFIX)
         definition = digest_definition(model, state.definition)
         result = describe_content(model, content, permitted, state.withheld.columns, definition)
         self._append_result(

@@ -61,6 +61,8 @@ def check_unrecorded_rows(
     comparison = compare_with_record(model, builds.recorded)
     if comparison == "same":
         return
+    if comparison == "changed" and not builds.is_known:
+        untraced.with_changed_rows.add(model.id)
 
     if not is_waived:
         require_known_classes(model, manifest, builds, untraced.list_comparable_inputs(model))

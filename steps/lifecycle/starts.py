@@ -137,8 +137,12 @@ def start_outputs(  # noqa: PLR0913
         is_just_renewed = False
 
         # 4. Apply what the node found when it checked the start.
-        if start_response.refused_if_retained:
-            values = replace(values or PermitValues(), refused_if_retained=start_response.refused_if_retained)
+        if start_response.refused_if_retained or start_response.refused_if_changed:
+            values = replace(
+                values or PermitValues(),
+                refused_if_retained=start_response.refused_if_retained,
+                refused_if_changed=start_response.refused_if_changed,
+            )
         for warning in start_response.warnings:
             client.warn(warning)
         batch_responses = [start_response, *start_response.following]

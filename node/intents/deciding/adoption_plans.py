@@ -35,6 +35,7 @@ from comity.node.derived_state.record_gaps import (
 )
 from comity.node.derived_state.replaced_versions import ReplacedVersion, find_partner_writer
 from comity.node.derived_state.source_lookup import remember_unrecorded_table
+from comity.node.derived_state.unobserved_rows import remember_adopted_sources
 from comity.node.derived_state.unrecorded_builds import has_unfinished_build, may_have_unrecorded_classes
 from comity.node.derived_state.versions import find_original_version, is_adopted
 from comity.node.node_dir.node_directory import NodeDirectory
@@ -54,6 +55,7 @@ class _Origin:
     """Asset classes, each with the coalition in which it applies."""
     is_untraced: bool = False
     is_uncompiled: bool = False
+    assets: frozenset[str] = frozenset()
 
     def __or__(self, other: _Origin) -> _Origin:
         return _Origin(
@@ -61,6 +63,7 @@ class _Origin:
             self.classes | other.classes,
             self.is_untraced or other.is_untraced,
             self.is_uncompiled or other.is_uncompiled,
+            self.assets | other.assets,
         )
 
 
@@ -115,6 +118,8 @@ class AdoptionPlanner:
             reason = self._explain_unknown_origin(asset, replaced, is_external=candidate.is_external)
         if reason:
             return AdoptionPlan("rebuild", reason)
+        self._trace_ancestors(asset)
+        remember_adopted_sources(core, asset, self._merge_parents(asset).assets)
         return AdoptionPlan("adopt", has_filter_lists=bool(find_current_list_obligations(core, asset)))
 
     def _needs_refresh(self, asset: str, candidate: AdoptionCandidate, replaced: ReplacedVersion) -> bool:
@@ -217,6 +222,7 @@ class AdoptionPlanner:
             inherited.classes | {pair for pair in classes if pair[1] not in _STANDARD_CLASSES},
             not is_observed and (inherited.is_untraced or asset in self._untraced),
             not is_observed and (inherited.is_uncompiled or asset in self._uncompiled),
+            inherited.assets | {asset},
         )
 
     def _iter_latest_versions(self, asset: str) -> Iterator[ReplacedVersion]:

@@ -73,7 +73,6 @@ from comity.node.intents.deciding.joint_decision import (
     CoalitionDecision,
     OutputKey,
 )
-from comity.node.intents.drafting.classified_partitions import add_classified_partitions
 from comity.node.intents.drafting.coalition_drafts import (
     CoalitionDraft,
     draft_coalition_intents,
@@ -90,6 +89,10 @@ from comity.node.intents.drafting.filter_lists import (
     find_filter_list_reads,
     list_step_filter_lists,
     require_step_filter_lists_current,
+)
+from comity.node.intents.drafting.other_partitions import (
+    add_classified_partitions,
+    require_recorded_partitions,
 )
 from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.bodies.outcome import Obligation
@@ -116,6 +119,7 @@ def submit_step(core: CoalitionCore, request: StepRequest, defaults: StepDefault
     list_reads = find_filter_list_reads(core, request)
     request = add_filter_list_inputs(core, add_classified_partitions(core, request))
     if not is_step_in_audit_mode(core, request):
+        require_recorded_partitions(core, request)
         if request.imported_lists is not None:
             lists = list_step_filter_lists(core, request)
             obligations = _predict_obligations(core, request, defaults)

@@ -334,7 +334,7 @@ def spread_state_as_in_0_7(study, newer_store):
         execute_sql(coalition.store, "UPDATE facts SET value = '13' WHERE name = 'schema'")
         for table in (
             *("signed_details", "recipients", "attempts", "erasure_notices", "erasure_backlogs"),
-            *("untraced_builds", "hook_targets", "audited_classes"),
+            *("untraced_builds", "hook_targets", "audited_classes", "adopted_sources"),
         ):
             execute_sql(coalition.store, f"DROP TABLE {table}")
         for table, rows in (new_rows if index == newer_store else old_rows).items():

@@ -166,6 +166,18 @@ def test_export_never_contains_rows_from_before_an_opt_out(study_harness, shared
     assert False in outcomes
 
 
+def test_full_refresh_in_one_partition_clears_the_others(study_harness):
+    warehouse = create_warehouse(study_harness)
+    warehouse.opt_out()
+    for day in DAYS:
+        warehouse.load(day)
+
+    warehouse.build("staged", ["tue"])
+    warehouse.build("daily", ["tue"])
+
+    assert warehouse.export("mon")
+
+
 @pytest.mark.parametrize("event", ["restore", "prune", "upgrade"])
 def test_retained_rows_of_another_partition_stay_outdated(study_harness, event):
     warehouse = create_warehouse(study_harness)

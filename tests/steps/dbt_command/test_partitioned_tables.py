@@ -27,7 +27,7 @@ def write_daily(shop, segment, source="customers", kind="incremental"):
     shop.write(daily=f"{{{{ config(materialized='{kind}') }}}} {query}")
 
 
-def materialize(shop, name, partition=None, partitioned="daily", days=("mon",), more=()):
+def materialize(shop, name, partition=None, partitioned="daily", days=("mon",), more=(), instance=None):
     """Build some assets under Dagster, and return whether that succeeded."""
     run_dbt([DBT, "parse", "--quiet"], shop.folder).check_returncode()
     read_manifest_path.cache_clear()
@@ -47,7 +47,7 @@ def materialize(shop, name, partition=None, partitioned="daily", days=("mon",), 
     job = shop.govern(dg.Definitions(assets=[by_day, others, *more], resources=resources))
     selection = [dg.AssetKey(each) for each in name.split()]
     return job.execute_in_process(
-        asset_selection=selection, partition_key=partition, raise_on_error=False
+        asset_selection=selection, partition_key=partition, instance=instance, raise_on_error=False
     ).success
 
 
@@ -213,8 +213,9 @@ def test_mask_that_an_earlier_partition_lacks_stops_a_partitioned_export(filtere
 class Visits:
     """A Python asset that stores all of its partitions in one table, which dbt reads as a source."""
 
-    def __init__(self, shop):
+    def __init__(self, shop, instance):
         self.shop = shop
+        self.instance = instance
 
     def build(self, name, day, segment_class="plain"):
         columns = [dg.TableColumn(name, "text") for name in ("id", "day")]
@@ -228,7 +229,15 @@ class Visits:
         def visits():
             return pd.DataFrame({"id": [1, 2], "segment": ["north", "south"], "day": day})
 
-        return materialize(self.shop, name, day, partitioned="daily+", days=["mon", "tue"], more=[visits])
+        return materialize(
+            self.shop,
+            name,
+            day,
+            partitioned="daily+",
+            days=["mon", "tue"],
+            more=[visits],
+            instance=self.instance,
+        )
 
 
 @pytest.fixture
@@ -240,7 +249,8 @@ def visits(shop, tmp_path, monkeypatch):
     (shop.folder / "models/sources.yml").write_text(f"sources: [{{name: main, tables: [{table}]}}]")
     shop.write(feed=select("daily", materialized="table"))
     write_list(shop, 9)
-    return Visits(shop)
+    with dg.DagsterInstance.ephemeral() as instance:
+        yield Visits(shop, instance)
 
 
 def write_reader_of_visits(shop, kind):
@@ -298,3 +308,23 @@ def test_export_cannot_read_a_view_of_a_source_that_has_gained_a_personal_partit
 
     assert not visits.build("feed", "mon")
     assert not has_feed(visits.shop)
+
+
+@pytest.mark.parametrize("was_recorded", [False, True])
+def test_model_cannot_read_a_filtered_source_with_a_partition_from_audit_mode(visits, was_recorded):
+    node = visits.shop.node
+    write_reader_of_visits(visits.shop, "table")
+    if was_recorded:
+        assert visits.build("visits", "mon")
+    node.comity("audit-mode", "start", "*/**")
+    assert visits.build("visits", "mon")
+    node.comity("audit-mode", "end", "*/**")
+    write_list(visits.shop, 9, 1)
+    assert visits.build("visits", "tue")
+
+    assert not visits.build("daily feed", "tue")
+    assert not has_feed(visits.shop)
+
+    assert visits.build("visits", "mon")
+    assert visits.build("daily feed", "tue")
+    assert visits.shop.query("select distinct id from feed") == [(2,)]

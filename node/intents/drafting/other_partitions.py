@@ -1,4 +1,4 @@
-"""Adds to a dbt step's inputs the other partitions from which its models could get a class or an owner.
+"""Accounts for the partitions of a source that a dbt step can read, although its request doesn't list them.
 
 A model's SQL can read every row of a source, whichever partitions Dagster maps to it. Citing them all would make each
 record grow with the table, so one partition represents all those that have the same classes and owners.
@@ -9,18 +9,57 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection
 from dataclasses import replace
+from zlib import crc32
 
 from comity.attestation.evaluation.inherited_classes import get_column_labels
+from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import InputSpec, StepRequest
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.assets import require_governance, resolve_asset_id
+from comity.node.derived_state.applied_lists import LISTLESS_OBLIGATIONS
+from comity.node.derived_state.assets import format_local_asset_name, require_governance, resolve_asset_id
+from comity.node.derived_state.record_gaps import find_record_gaps
 from comity.node.derived_state.whole_tables import PartitionWrite, is_dbt_build, list_partition_writes
 from comity.protocol.decision_inputs.column_classes import PLAIN
+from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS
 from comity.protocol.serialization.identifiers import PRODUCTION
 
 
+def require_recorded_partitions(core: CoalitionCore, request: StepRequest) -> None:
+    """Refuse a dbt step if a source's rows are masked or filtered, but no record describes some of its partitions.
+
+    Raises:
+        `RequestRefusedError`: `input_without_lineage`.
+    """
+    for name, materialized in request.materialized.items():
+        asset = resolve_asset_id(core, name)
+        writes = list_partition_writes(core, asset, PRODUCTION)
+        if not writes or writes[-1].row.member != core.identity.member or not _is_restricted(writes[-1]):
+            continue
+        latest = {write.body.partition: write for write in writes}
+        unrecorded = set(materialized)
+        for partition, write in latest.items():
+            if not find_record_gaps(*write.load(), only_blocking=True):
+                unrecorded.discard(crc32(partition.encode()))
+        if unrecorded:
+            source = format_local_asset_name(core, asset)
+            message = (
+                f"A dbt model can read every partition of {source}, but {len(unrecorded)} of them may have been written"
+                " without a record, and therefore without their masks and filters."
+            )
+            hint = (
+                f"Run `comity adopt {source}`, and materialize the partitions that it skips. If you have deleted a"
+                " partition's rows, wipe its materializations in Dagster."
+            )
+            raise RequestRefusedError("input_without_lineage", message, 409, hint)
+
+
+def _is_restricted(write: PartitionWrite) -> bool:
+    restrictions = write.state.restrictions if write.state else ()
+    return any(each.code in (*LIST_FILTERS, *LISTLESS_OBLIGATIONS) for each in restrictions)
+
+
 def add_classified_partitions(core: CoalitionCore, request: StepRequest) -> StepRequest:
-    """Return a copy of a step request that also reads those partitions, if the step builds dbt models."""
+    """Return a copy of a step request whose dbt models also read the partitions with other classes or owners."""
     if not any(output.is_dbt_model for output in request.outputs):
         return request
     cited = defaultdict[str, set[str]](set)

@@ -1,0 +1,128 @@
+"""Tests exports of rows that reached a model, downstream of a filter or a mask, while nothing was enforced."""
+
+import pandas as pd
+import pytest
+
+import comity
+from dbt_processes import DBT, run_dbt
+from dbt_shop import select
+from study_coalitions import build_policy_toml, prune_decisions
+from warehouse_clinic import open_step
+
+pytestmark = pytest.mark.slow
+
+FILTER = 'without_listed = { id = "people" }'
+MASK = 'mask = { region = "hidden" }'
+
+
+def build_policy(upstream, export=""):
+    entries = {"*/staged": f"internal\n{upstream}", "*/feed": f'outgoing\nkeep = ["id", "area"]\n{export}'}
+    return build_policy_toml({**entries, "*/**": "internal"})
+
+
+def write_list(shop):
+    with open_step(shop.node, outputs=[comity.Asset("people", subject="id")]) as step:
+        step.write("people", pd.DataFrame({"id": [1]}))
+
+
+@pytest.fixture
+def start(shop, tmp_path, monkeypatch):
+    monkeypatch.setenv("COMITY_STORE", str(tmp_path / "data"))
+
+    def start(upstream, *, export="", kind="incremental", area="region"):
+        shop.start(policy=build_policy(upstream, export))
+        query = f"select id, {area} as area from {{{{ ref('staged') }}}}"
+        shop.write(
+            staged=select("customers", materialized="table"),
+            history=f"{{{{ config(materialized='{kind}') }}}} {query}",
+            feed=select("history", materialized="table"),
+        )
+        write_list(shop)
+        return shop
+
+    return start
+
+
+def build_without_enforcement(shop, how):
+    if how.startswith("later"):
+        shop.dbt("build", "--select", "+history").expect(0)
+    if how.endswith("audit mode"):
+        shop.node.comity("audit-mode", "start", "*/**")
+        shop.dbt("build", "--select", "+feed").expect(0)
+        shop.node.comity("audit-mode", "end", "*/**")
+        write_list(shop)
+    else:
+        (shop.folder / "macros/require_comity.sql").write_text("{% macro require_comity() %}{% endmacro %}")
+        run_dbt([DBT, "build", "--select", "+history"], shop.folder).check_returncode()
+
+
+def adopt(shop):
+    shop.node.comity("adopt", "history", "--dbt", shop.folder)
+
+
+@pytest.mark.parametrize("how", ["plain dbt", "audit mode", "later plain dbt", "later audit mode"])
+@pytest.mark.parametrize(
+    ("upstream", "expected"),
+    [(FILTER, [(2, "south"), (3, "south")]), (MASK, [(1, "hidden"), (2, "hidden"), (3, "hidden")])],
+    ids=["filter", "mask"],
+)
+def test_export_cannot_send_the_rows_that_a_model_retains_from_an_ungoverned_build(
+    start, how, upstream, expected
+):
+    shop = start(upstream)
+    build_without_enforcement(shop, how)
+
+    shop.dbt("build", "--select", "+feed").expect(1, history="success", feed="error")
+    shop.dbt("build", "--select", "+feed").expect(1, history="success", feed="error")
+    shop.dbt("build", "--select", "feed").expect(1)
+
+    shop.dbt("build", "--select", "+feed", "--full-refresh").expect(0)
+    shop.dbt("build", "--select", "+feed").expect(0)
+    assert shop.query("select distinct * from feed") == expected
+
+
+@pytest.mark.parametrize("upstream", [FILTER, MASK], ids=["filter", "mask"])
+def test_export_cannot_send_the_rows_of_an_adopted_table(start, upstream):
+    shop = start("", kind="table")
+    build_without_enforcement(shop, "audit mode")
+    adopt(shop)
+    shop.dbt("build", "--select", "feed").expect(0)
+
+    shop.harness.change_policy("home", [shop.node], build_policy(upstream))
+    write_list(shop)
+
+    shop.dbt("build", "--select", "feed").expect(1)
+    shop.dbt("build", "--select", "+feed").expect(0)
+
+
+@pytest.mark.parametrize("is_adopted", [False, True])
+def test_export_with_its_own_filter_may_send_the_other_rows(start, is_adopted):
+    shop = start(FILTER, export=FILTER)
+    build_without_enforcement(shop, "audit mode")
+    if is_adopted:
+        adopt(shop)
+
+    shop.dbt("build", "--select", "+feed").expect(0)
+
+    assert shop.query("select distinct id from feed") == [(2,), (3,)]
+
+
+def test_rows_without_the_masked_column_may_be_exported(start):
+    shop = start(MASK, area="orders::text")
+    build_without_enforcement(shop, "audit mode")
+
+    shop.dbt("build", "--select", "+feed").expect(0)
+    shop.dbt("build", "--select", "+feed").expect(0)
+
+
+def test_pruning_keeps_the_evidence_that_retained_rows_lack_a_mask(start):
+    shop = start(MASK)
+    shop.dbt("build", "--select", "+staged").expect(0)
+    build_without_enforcement(shop, "audit mode")
+    for _ in range(4):
+        shop.dbt("build", "--select", "+history").expect(0)
+        write_list(shop)
+
+    prune_decisions(shop.harness, shop.node)
+
+    shop.dbt("build", "--select", "feed").expect(1)
