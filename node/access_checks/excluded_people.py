@@ -19,8 +19,9 @@ from comity.node.access_checks.request import AccessKind, AccessRequest, UnmetCo
 from comity.node.client.step_schemas import CodedReason
 from comity.node.clock import DAY_S
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.applied_lists import AppliedList, ListTracer
+from comity.node.derived_state.applied_lists import AppliedList
 from comity.node.derived_state.filter_lists import find_latest_list_records, find_withdrawal_period_days
+from comity.node.derived_state.list_tracing import ListTracer
 from comity.node.derived_state.record_gaps import predates_restore
 from comity.node.derived_state.versions import CoalitionVersion, Version
 from comity.node.node_dir.node_directory import NodeDirectory

@@ -31,11 +31,12 @@ from comity.node.client.problems import RequestRefusedError, parse_hex_id
 from comity.node.client.step_schemas import RefusalRequest, StartRequest, StepRequest
 from comity.node.client.stored_data_schemas import ListReport
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.applied_lists import AppliedList, ListTracer
+from comity.node.derived_state.applied_lists import AppliedList
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
 from comity.node.derived_state.exports import is_export
 from comity.node.derived_state.gap_descriptions import format_version_label
 from comity.node.derived_state.inspections import find_inspection
+from comity.node.derived_state.list_tracing import ListTracer
 from comity.node.derived_state.step_lists import StepLists
 from comity.node.derived_state.versions import Version, is_adopted, is_sent_by_export, list_latest_versions
 from comity.node.messages.escaping import quote_for_shell, quote_if_needed

@@ -12,7 +12,6 @@ from comity.node.core.core import CoalitionCore
 from comity.node.core.heads import list_effective_heads
 from comity.node.derived_state.applied_lists import (
     AppliedList,
-    ListTracer,
     drop_reapplied,
     find_own_lists,
     normalize_names,
@@ -24,6 +23,7 @@ from comity.node.derived_state.filter_lists import (
     get_filter_list_ids,
     list_lists_in_use,
 )
+from comity.node.derived_state.list_tracing import ListTracer
 from comity.node.derived_state.renamed_tables import list_earlier_export_names, list_unwritten_filtered_tables
 from comity.node.derived_state.salting import PermittedIntent
 from comity.node.derived_state.sealing import iter_permitted_inputs

@@ -25,7 +25,7 @@ _CHECKED: Final = "; permit=checked"
 VIEW_SUFFIX: Final = "; view=when-built"
 """The media type suffix for a view that is restricted or exported. Rows that appear in it later are not scanned."""
 CHANGED_ROWS_SUFFIX: Final = "; changed-rows=kept"
-"""The media type suffix for a dbt model that has kept rows which something else wrote after the table's last record."""
+"""The media type suffix for a dbt model that has kept rows which no longer matched the table's last record."""
 VIEW_MESSAGE: Final = "The table is a view, so Comity scanned its rows only at build time."
 
 

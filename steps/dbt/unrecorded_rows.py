@@ -61,7 +61,8 @@ def check_unrecorded_rows(
     comparison = compare_with_record(model, builds.recorded)
     if comparison == "same":
         return
-    if comparison == "changed" and not builds.is_known:
+    # An unfinished build may explain the change, but an ungoverned one may have run before or after it.
+    if comparison == "changed" and not (builds.is_known and is_waived):
         untraced.with_changed_rows.add(model.id)
 
     if not is_waived:

@@ -65,7 +65,7 @@ class UntracedValues:
         """The `RelationBuild.untraced_keys` of each model that has them, including this command's builds."""
         self._unrecorded = UnrecordedValues(manifest)
         self.with_changed_rows = set[str]()
-        """The models whose tables have changed since their records, and not through a governed build."""
+        """The models whose tables have changed since their records."""
         self._with_copies = set[str]()
         """The models in which this command has found copies."""
         self._overwritten = {key for key, name in plan.names.items() if name in plan.relations.overwritten}

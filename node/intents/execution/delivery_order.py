@@ -14,10 +14,10 @@ from comity.node.client.problems import RequestRefusedError
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import load_intent_state
 from comity.node.core.intent_state import decode_intent_state
-from comity.node.derived_state.applied_lists import ListTracer
 from comity.node.derived_state.assets import format_local_asset_name
 from comity.node.derived_state.deliveries import find_route
 from comity.node.derived_state.filter_lists import find_current_list_obligations, get_filter_list_ids
+from comity.node.derived_state.list_tracing import ListTracer
 from comity.node.derived_state.pending_exports import compute_row_limit
 from comity.node.derived_state.versions import Version, list_records_across_coalitions
 from comity.node.intents.execution.delivery_observations import require_route

@@ -13,8 +13,8 @@ from comity.node.client.problems import RequestRefusedError
 from comity.node.client.recipient_schemas import Attempt
 from comity.node.client.step_schemas import StepRequest, StepResponse
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.applied_lists import ListTracer
 from comity.node.derived_state.assets import resolve_asset_id
+from comity.node.derived_state.list_tracing import ListTracer
 from comity.node.derived_state.recipients import find_recipient_at
 from comity.node.derived_state.versions import list_latest_versions
 from comity.node.intents.deciding.explanations import explain_step

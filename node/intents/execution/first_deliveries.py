@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from comity.node.client.list_loss_schemas import ListExemption
 from comity.node.client.problems import RequestRefusedError
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.applied_lists import AppliedList, ListTracer, find_own_lists
+from comity.node.derived_state.applied_lists import AppliedList, find_own_lists
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
 from comity.node.derived_state.deliveries import find_route
 from comity.node.derived_state.export_attempts import list_attempts
@@ -27,6 +27,7 @@ from comity.node.derived_state.filter_lists import (
     list_filtered_assets,
     list_lists_in_use,
 )
+from comity.node.derived_state.list_tracing import ListTracer
 from comity.node.derived_state.recipients import get_feed_asset, list_recipients
 from comity.node.derived_state.step_lists import keeps_personal_data
 from comity.node.derived_state.versions import CoalitionVersion, Version, list_latest_versions

@@ -81,6 +81,38 @@ def test_export_cannot_send_the_rows_that_a_model_retains_from_an_ungoverned_bui
     assert shop.query("select distinct * from feed") == expected
 
 
+def fail_build(shop):
+    """Run a build of `history` that commits its rows, and gets no record."""
+    model = shop.folder / "models/history.sql"
+    sql = model.read_text()
+    model.write_text("{{ config(post_hook=after_commit('select * from missing')) }}" + sql)
+    shop.dbt("build", "--select", "+history").expect(1, history="error")
+    model.write_text(sql)
+
+
+@pytest.mark.parametrize("fails_first", [False, True])
+def test_failed_build_does_not_explain_the_rows_of_plain_dbt(start, fails_first):
+    shop = start(FILTER)
+    shop.dbt("build", "--select", "+feed").expect(0)
+    if fails_first:
+        fail_build(shop)
+    build_without_enforcement(shop, "plain dbt")
+    if not fails_first:
+        fail_build(shop)
+
+    shop.dbt("build", "--select", "+feed").expect(1, history="success", feed="error")
+    shop.dbt("build", "--select", "feed").expect(1)
+
+
+def test_user_may_accept_the_rows_of_a_failed_build(start):
+    shop = start(FILTER)
+    shop.dbt("build", "--select", "+feed").expect(0)
+    fail_build(shop)
+
+    shop.dbt("--unbound-reads", "allow", "build", "--select", "+feed").expect(0)
+    shop.dbt("build", "--select", "+feed").expect(0)
+
+
 @pytest.mark.parametrize("upstream", [FILTER, MASK], ids=["filter", "mask"])
 def test_export_cannot_send_the_rows_of_an_adopted_table(start, upstream):
     shop = start("", kind="table")
