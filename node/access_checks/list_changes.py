@@ -15,8 +15,9 @@ from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.applied_lists import AppliedList
 from comity.node.derived_state.assets import format_local_asset_name
 from comity.node.derived_state.filter_lists import find_latest_list_records, find_withdrawal_period_days
+from comity.node.derived_state.record_gaps import is_known_view
 from comity.node.derived_state.relations import find_dbt_model
-from comity.node.derived_state.versions import Version
+from comity.node.derived_state.versions import Version, list_latest_versions
 from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.subject_indexes import compare_indexes, count_index_entries
 from comity.protocol.bodies.execution import MaterializationRecord
@@ -52,6 +53,9 @@ class ListChanges:
         common = comparison[0] if comparison is not None else 0
         return not candidates or count_index_entries(self._home, candidates) != common
 
+    def explain(self, table: str, applied: AppliedList) -> str:
+        return f"{self.describe(table, applied)} {self.advise(table, applied)}"
+
     def describe(self, table: str, applied: AppliedList) -> str:
         name = self._format_name(get_extract_source(table) or table)
         if applied.renamed_from:
@@ -71,7 +75,8 @@ class ListChanges:
             else f"it has rows from a version of {self._format_name(applied.table)} that was"
         )
         if applied.retained_by:
-            rows = f"the rows that {self._format_name(applied.retained_by)} retains from earlier runs were"
+            rows = f"the rows that {self._format_name(applied.retained_by)} retains from earlier runs"
+            rows += " may have been" if applied.is_missing else " were"
         if not applied.asset:
             treatment = "mask" if applied.code == FIXED else "`without_flagged` filter"
             return (
@@ -103,6 +108,8 @@ class ListChanges:
                 f" entry of {self._format_name(applied.table)} to a later table that reads the current flags."
             )
         add_filter = f"{setting} to the policy entry of {name}"
+        if applied.asset and self._is_view(table):
+            add_filter += ", and build it as a table"
         if applied.code == FIXED and applied.columns:
             add_filter += (
                 ". A column with a new name may be derived from the unmasked values, so it needs a mask too, unless you"
@@ -143,6 +150,9 @@ class ListChanges:
         ]
         pairs = ", ".join(f"{column} = {list_name}" for column in columns or ["ID_COLUMN"])
         return f"`{applied.code} = {{ {pairs} }}`"
+
+    def _is_view(self, table: str) -> bool:
+        return any(is_known_view(*pair) for pair in list_latest_versions(self._core, table, "", self._realm))
 
     def _format_name(self, asset: str) -> str:
         return format_local_asset_name(self._core, asset)

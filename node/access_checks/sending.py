@@ -14,6 +14,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import product
+from typing import Final
 
 from comity.node.access_checks.authorization import iter_unmet_conditions
 from comity.node.access_checks.export_consent import require_step_waived, require_version_waived
@@ -28,11 +29,12 @@ from comity.node.access_checks.request import (
 )
 from comity.node.client.delivery_schemas import DBT_ORCHESTRATOR
 from comity.node.client.problems import RequestRefusedError, parse_hex_id
-from comity.node.client.step_schemas import RefusalRequest, StartRequest, StepRequest
+from comity.node.client.step_schemas import SHOWN_BY, RefusalRequest, StartRequest, StepRequest
 from comity.node.client.stored_data_schemas import ListReport
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.applied_lists import AppliedList
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
+from comity.node.derived_state.export_views import ExportView, iter_export_views
 from comity.node.derived_state.exports import is_export
 from comity.node.derived_state.gap_descriptions import format_version_label
 from comity.node.derived_state.inspections import find_inspection
@@ -44,11 +46,16 @@ from comity.node.node_dir.node_directory import NodeDirectory
 from comity.protocol.bodies.execution import Start
 from comity.protocol.bodies.outcome import Obligation
 
+_CHANGED_TABLE: Final = (
+    "A model has kept rows that differ from its record, as after plain dbt or a failed build."
+)
+
 
 @dataclass(frozen=True, slots=True)
-class RetentionRefusals:
-    """The `refused_if_retained` and `refused_if_changed` of a `StartResponse`."""
+class ConditionalRefusals:
+    """The fields of a `StartResponse` whose names start with `refused_if`."""
 
+    if_built: dict[str, dict[str, str]] = field(default_factory=dict[str, dict[str, str]])
     if_retained: dict[str, dict[str, str]] = field(default_factory=dict[str, dict[str, str]])
     if_changed: dict[str, dict[str, str]] = field(default_factory=dict[str, dict[str, str]])
 
@@ -111,7 +118,7 @@ def require_sendable(
 
 def check_step_start(
     core: CoalitionCore, home: NodeDirectory, request: StartRequest, refusals: OutputRefusals
-) -> RetentionRefusals:
+) -> ConditionalRefusals:
     """Call `require_step_may_proceed`, unless the request only adds outputs to a step that has already passed it."""
     permits = list_step_permits(core, parse_hex_id(request.intent, "intent"))
     # A retry reuses its permit, which may already have the report of an earlier refusal.
@@ -120,7 +127,7 @@ def check_step_start(
     )
     has_started = any(isinstance(record.body, Start) for record in records)
     if has_started and not (request.inputs or request.lists or request.may_send):
-        return RetentionRefusals()
+        return ConditionalRefusals()
     return require_step_may_proceed(
         core,
         home,
@@ -141,7 +148,7 @@ def require_step_may_proceed(
     may_send: bool = False,
     defined_assets: Mapping[str, bool] | None = None,
     refusals: OutputRefusals | None = None,
-) -> RetentionRefusals:
+) -> ConditionalRefusals:
     """Refuse a step that relies on an untrusted list, or that would export or upload outdated rows.
 
     Args:
@@ -156,7 +163,7 @@ def require_step_may_proceed(
         `RequestRefusedError`: as for `require_sendable`.
     """
     if not permits:
-        return RetentionRefusals()
+        return ConditionalRefusals()
     realm = permits[0].intent.header.realm
     step = StepLists(core, permits, may_send=may_send, defined_assets=defined_assets)
     return check_step_lists(core, home, step, realm, reports, defined_assets, refusals or OutputRefusals())
@@ -170,7 +177,7 @@ def check_step_lists(
     reports: Sequence[ListReport],
     defined_assets: Mapping[str, bool] | None,
     refusals: OutputRefusals,
-) -> RetentionRefusals:
+) -> ConditionalRefusals:
     """Run the checks of `require_step_may_proceed`. Audit mode runs them too, with predicted permits."""
     for asset in sorted(step.list_relied_lists()):
         with refusals.catch(step.list_outputs_relying_on, asset):
@@ -188,21 +195,42 @@ def check_step_lists(
             _require_access(core, versions)
     require_step_waived(step, refusals)
     if not step.has_masks_or_filters:
-        return RetentionRefusals()
+        return ConditionalRefusals()
 
     changes = ListChanges(core, home, realm)
     _require_current_uploads(core, changes, step, refusals)
 
-    conditional = RetentionRefusals()
+    conditional = ConditionalRefusals()
     for table in step.list_sent_outputs():
         if error := _find_list_refusal(core, changes, step, table, defined_assets or {}):
             refusals.refuse([table], error)
-        for is_changed, messages in ((False, conditional.if_retained), (True, conditional.if_changed)):
-            for source, lists in step.find_retainable_lists(table, is_changed=is_changed).items():
-                if outdated := changes.find_outdated(lists):
-                    message = f"{changes.describe(table, outdated)} {changes.advise(table, outdated)}"
-                    messages.setdefault(table, {})[source] = message
+        _add_retention_refusals(conditional, changes, step, table)
+
+    # An export view shows the new rows of a table even if the step doesn't build the view, or is refused it.
+    for view in iter_export_views(core, realm) if step.is_dbt else ():
+        for table in sorted(view.shown.intersection(step.list_outputs())):
+            if outdated := changes.find_outdated(view.drop_reapplied(step.find_inherited_lists(table))):
+                conditional.if_built.setdefault(view.asset, {})[table] = changes.explain(view.asset, outdated)
+            _add_retention_refusals(conditional, changes, step, table, view)
     return conditional
+
+
+def _add_retention_refusals(
+    conditional: ConditionalRefusals,
+    changes: ListChanges,
+    step: StepLists,
+    table: str,
+    view: ExportView | None = None,
+) -> None:
+    """Add the outputs that must not retain their rows, if a table is sent or a view shows it."""
+    export = view.asset if view else table
+    # The step's own build of the view has been checked already, and may apply other masks and filters.
+    key = f"{SHOWN_BY}{export}" if view else export
+    for is_changed, messages in ((False, conditional.if_retained), (True, conditional.if_changed)):
+        for source, lists in step.find_retainable_lists(table, is_changed=is_changed).items():
+            if outdated := changes.find_outdated(view.drop_reapplied(lists) if view else lists):
+                cause = f"{_CHANGED_TABLE} " if is_changed else ""
+                messages.setdefault(key, {})[source] = cause + changes.explain(export, outdated)
 
 
 def _find_list_refusal(

@@ -432,6 +432,7 @@ async def start_output(at: NodeContextParam, body: StartRequest) -> Response:
             warnings=warnings,
             refused_if_retained=conditional.if_retained,
             refused_if_changed=conditional.if_changed,
+            refused_if_built=conditional.if_built,
             refused_outputs=refusals.causes,
             people=build_person_terms(
                 at.core, at.dependencies.home, intent, resolve_asset_id(at.core, request.asset)

@@ -78,6 +78,8 @@ class PermitValues:
     """Always empty in responses. The step copies it from its `StartResponse`."""
     refused_if_changed: dict[str, dict[str, str]] = field(default_factory=dict[str, dict[str, str]])
     """Always empty in responses, and copied like `refused_if_retained`."""
+    refused_if_built: dict[str, dict[str, str]] = field(default_factory=dict[str, dict[str, str]])
+    """Always empty in responses, and copied like `refused_if_retained`."""
     people: dict[str, PersonTerms] = field(default_factory=dict[str, PersonTerms])
     """The outputs to index by person, keyed by ID. Always empty in responses, and copied like `refused_if_retained`."""
 

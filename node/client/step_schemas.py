@@ -49,6 +49,8 @@ UNKNOWN_RECORDS_MAX: Final = 1_000
 """The maximum number of IDs in one `UnknownRecordsRequest`."""
 SOURCE_FILES_MAX: Final = 20_000
 """The maximum number of source files for one step. The paths and digests of this many files fill half of a request."""
+SHOWN_BY: Final = "view:"
+"""The prefix of an existing export view's ID in the conditional refusals of a `StartResponse`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -646,6 +648,10 @@ class StartResponse:
     """
     refused_if_changed: dict[str, dict[str, str]] = field(default_factory=dict[str, dict[str, str]])
     """The same for an output that retains rows which no longer match its record."""
+    refused_if_built: dict[str, dict[str, str]] = field(default_factory=dict[str, dict[str, str]])
+    """The same for the existing export views, and the outputs whose new rows they must not show in any case. In the
+    other two fields, the key of an existing view is its ID after `SHOWN_BY`.
+    """
     refused_outputs: dict[str, CodedReason] = field(default_factory=dict[str, CodedReason])
     """With `can_stop_outputs`, the outputs that must not be written because of their inputs or lists, keyed by ID. If
     no other output would remain, the node refuses the start instead.

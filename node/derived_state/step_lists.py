@@ -125,6 +125,13 @@ class StepLists:
     def has_masks_or_filters(self) -> bool:
         return self._tracer.is_needed
 
+    @cached_property
+    def is_dbt(self) -> bool:
+        return not self._may_send and any(output.runs_own_code for output in self._outputs.values())
+
+    def list_outputs(self) -> list[str]:
+        return list(self._outputs)
+
     def list_relied_lists(self) -> set[str]:
         """Return the IDs of the lists that filter the step's outputs, or that filtered the rows that it sends."""
         if not self._tracer.lists_in_use:
@@ -440,9 +447,8 @@ class StepLists:
         return (outputs | list_upstream_assets(inputs)) - {table}
 
     def _trace_input_rows(self, table: str) -> set[AppliedList]:
-        output = self._outputs[table]
-        inputs = self._list_table_inputs(output, with_own_partitions=True)
-        return self._tracer.trace_inputs(inputs, by_dbt=output.runs_own_code and not self._may_send)
+        inputs = self._list_table_inputs(self._outputs[table], with_own_partitions=True)
+        return self._tracer.trace_inputs(inputs, by_dbt=self.is_dbt)
 
     def _trace_latest_versions(self, table: str) -> set[AppliedList]:
         """Return the lists of the versions that an output replaces, as if it retained their rows."""

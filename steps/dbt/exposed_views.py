@@ -9,7 +9,7 @@ build fails or is killed after it has changed the model's table, no record descr
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import cached_property
 from typing import Any
@@ -56,10 +56,22 @@ def list_shown_nodes(manifest: Any, export: str) -> list[Any]:
 
 
 class ExposedViews:
-    """The check of one dbt process. dbt's threads can share an instance."""
+    """The check of one dbt process. dbt's threads can share an instance.
 
-    def __init__(self, plan: DbtPlan, manifest: Any, untraced: UntracedValues, self_test: SelfTest) -> None:
+    Args:
+        explain_outdated: Returns the node's reason why a view must not show a model's new rows, if there is one.
+    """
+
+    def __init__(
+        self,
+        plan: DbtPlan,
+        manifest: Any,
+        untraced: UntracedValues,
+        self_test: SelfTest,
+        explain_outdated: Callable[[DbtModel, DbtModel], str] = lambda *_: "",
+    ) -> None:
         self._plan = plan
+        self._explain_outdated = explain_outdated
         self._manifest = manifest
         self._untraced = untraced
         self._self_test = self_test
@@ -88,6 +100,9 @@ class ExposedViews:
                 fix = f"This step can't look up the export's permit, so select {name} in the same run."
                 raise build_unwritable_error(NOT_ENFORCEABLE, problem, fix)
             if cause := self._compare_with_record(view, model, permitted, ()):
+                # Selecting the view wouldn't bring its rows up to date.
+                if cause.code == "input_without_lineage":
+                    raise UnwritableError(cause)
                 fix = f"If the change is a mistake, undo it. Otherwise, select {name} in the same run."
                 raise UnwritableError(replace(cause, message=f"{cause.message} {fix}"))
 
@@ -275,6 +290,8 @@ class ExposedViews:
         if lost := self._list_lost_rules(view, model):
             message = f"{problem}, whose rows would no longer pass through {format_truncated_list(lost)}."
             return CodedReason(NOT_ENFORCEABLE, message=message)
+        if outdated := self._explain_outdated(view, model):
+            return CodedReason("input_without_lineage", message=f"{problem}. {outdated}")
         gained = self._find_gained_classes(model, permitted, undeclared)
         shown = self._trace_shown_columns(view.id, model, set(gained), (view.id,)) if gained else {}
         columns = sorted(set[str]().union(*shown.values()))

@@ -18,6 +18,7 @@ from comity.node.client.export_schemas import ReturnedColumns
 from comity.node.client.permit_values import PermitValues
 from comity.node.client.problems import format_truncated_list
 from comity.node.client.relation_schemas import UntracedBuild
+from comity.node.client.step_schemas import SHOWN_BY
 from comity.node.client.stored_data_schemas import Relation
 from comity.protocol.bodies.engine_media_types import CHANGED_ROWS_SUFFIX
 from comity.protocol.decision_inputs.masked_columns import clear_applied_lists
@@ -166,7 +167,7 @@ class PermitEnforcer:
         self._rules = RelationRules(plan.relations, plan.defined_assets)
         self._source_classes = SourceClasses(plan)
         self._untraced = UntracedValues(plan)
-        self._exposed = ExposedViews(plan, None, self._untraced, self._self_test)
+        self._exposed = ExposedViews(plan, None, self._untraced, self._self_test, self._explain_outdated_view)
         self._graph: Mapping[str, Any] = {}
         self._undeclared_exports = UndeclaredExports(plan)
         self._manifest: Any = None
@@ -192,7 +193,9 @@ class PermitEnforcer:
         self._inputs = InputVersions(self._plan, manifest)
         self._source_classes = SourceClasses(self._plan, manifest)
         self._untraced = UntracedValues(self._plan, manifest, self._source_classes)
-        self._exposed = ExposedViews(self._plan, manifest, self._untraced, self._self_test)
+        self._exposed = ExposedViews(
+            self._plan, manifest, self._untraced, self._self_test, self._explain_outdated_view
+        )
         self._undeclared_exports = UndeclaredExports(self._plan, manifest)
         self._plan.stopped.update(find_project_problems(self._plan, manifest))
         for model, tables in find_failure_tables(manifest).items():
@@ -416,13 +419,27 @@ class PermitEnforcer:
 
     def _require_no_outdated_rows(self, permitted: PermittedOutput) -> None:
         """Refuse an export if it, or a model upstream, retains rows that the node has found to be outdated."""
+        if message := self._explain_retained_rows(permitted.asset, self._plan.models):
+            raise UnwritableError(CodedReason("input_without_lineage", message=message))
+
+    def _explain_outdated_view(self, view: DbtModel, model: DbtModel) -> str:
+        """Explain why an existing export view must not show a model's new rows, or return an empty string."""
+        permitted = self._plan.models.get(model.id)
+        if permitted is None or self._plan.values is None:
+            return ""
+        export = AssetName(AssetName.from_id(permitted.asset).member, self._plan.names[view.id]).id
+        if message := self._plan.values.refused_if_built.get(export, {}).get(permitted.asset):
+            return message
+        return self._explain_retained_rows(SHOWN_BY + export, find_dbt_ancestors(self._graph, [model.id]))
+
+    def _explain_retained_rows(self, export: str, models: Iterable[str]) -> str:
         values = self._plan.values or PermitValues()
-        for model_id, source in self._plan.models.items():
-            is_changed = model_id in self._untraced.with_changed_rows
+        for key in filter(self._keeps_older_rows.get, sorted(self._plan.models.keys() & models)):
+            is_changed = key in self._untraced.with_changed_rows
             by_export = values.refused_if_changed if is_changed else values.refused_if_retained
-            refusals = by_export.get(permitted.asset, {})
-            if source.asset in refusals and self._keeps_older_rows.get(model_id):
-                raise UnwritableError(CodedReason("input_without_lineage", message=refusals[source.asset]))
+            if message := by_export.get(export, {}).get(self._plan.models[key].asset):
+                return message
+        return ""
 
     def _check_unrecorded_rows(self, model: DbtModel, permitted: PermittedOutput) -> None:
         """Account for the rows that earlier builds may have stored without a record, once for all batches."""

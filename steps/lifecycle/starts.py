@@ -137,11 +137,16 @@ def start_outputs(  # noqa: PLR0913
         is_just_renewed = False
 
         # 4. Apply what the node found when it checked the start.
-        if start_response.refused_if_retained or start_response.refused_if_changed:
+        if (
+            start_response.refused_if_retained
+            or start_response.refused_if_changed
+            or start_response.refused_if_built
+        ):
             values = replace(
                 values or PermitValues(),
                 refused_if_retained=start_response.refused_if_retained,
                 refused_if_changed=start_response.refused_if_changed,
+                refused_if_built=start_response.refused_if_built,
             )
         for warning in start_response.warnings:
             client.warn(warning)

@@ -332,8 +332,8 @@ def _get_authorized_list(
             hint,
         )
     hint = (
-        'Add metadata={"comity/subject": "COLUMN"} or subject=... to the asset, and materialize'
-        f" {name} again. dbt can't write or adopt a list, so in a dbt project, write it with `comity.step`."
+        'Add metadata={"comity/subject": "COLUMN"} to the asset, or use comity.Asset(NAME, subject="COLUMN"), and'
+        f" materialize {name} again. dbt can't write or adopt a list, so in a dbt project, write it with `comity.step`."
     )
     coalition, version = list_version
     if (index := version.body.subjects) is None:

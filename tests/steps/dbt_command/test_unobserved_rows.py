@@ -104,6 +104,24 @@ def test_failed_build_does_not_explain_the_rows_of_plain_dbt(start, fails_first)
     shop.dbt("build", "--select", "feed").expect(1)
 
 
+@pytest.mark.parametrize("upstream", [FILTER, MASK], ids=["filter", "mask"])
+@pytest.mark.parametrize("selections", [["+mart"], ["+history", "mart"], ["+feed"], ["+history", "mart+"]])
+def test_export_view_does_not_show_the_rows_of_an_ungoverned_build(start, upstream, selections):
+    shop = start(upstream)
+    shop.write(mart=select("history", materialized="table"), feed=select("mart", materialized="view"))
+    shop.dbt("build", "--select", "+feed").expect(0)
+    rows = shop.query("from feed")
+    build_without_enforcement(shop, "plain dbt")
+
+    statuses = [shop.dbt("build", "--select", selection).status for selection in selections]
+
+    assert statuses[-1] != 0
+    views = shop.query("from information_schema.tables where table_name = 'feed'")
+    assert not views or shop.query("from feed") == rows
+    shop.dbt("build", "--select", "+feed", "--full-refresh").expect(0)
+    shop.dbt("build", "--select", "+mart").expect(0)
+
+
 def test_user_may_accept_the_rows_of_a_failed_build(start):
     shop = start(FILTER)
     shop.dbt("build", "--select", "+feed").expect(0)
