@@ -47,7 +47,7 @@ from comity.protocol.bodies.execution import Start
 from comity.protocol.bodies.outcome import Obligation
 
 _CHANGED_TABLE: Final = (
-    "A model has kept rows that differ from its record, as after plain dbt or a failed build."
+    "A model has kept rows that differ from its record, as after plain dbt or a killed build."
 )
 
 

@@ -152,6 +152,7 @@ class UntracedBuild:
         settings: The digest of the variables with which that SQL was compiled.
         inputs: dbt's unique IDs of the nodes whose values untraced code may copy.
         is_rejected: Whether the database has rejected the build, which then stored nothing.
+        left_digest: For a build that began with the recorded rows and failed, the table's content digest afterward.
     """
 
     name: str
@@ -159,6 +160,7 @@ class UntracedBuild:
     settings: str = ""
     inputs: list[str] = field(default_factory=list[str])
     is_rejected: bool = False
+    left_digest: str = ""
 
 
 @dataclass(frozen=True, slots=True)

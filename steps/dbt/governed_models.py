@@ -85,7 +85,7 @@ from comity.steps.dbt.unrecorded_rows import (
     describe_retained_classes,
     has_personal_column,
 )
-from comity.steps.dbt.untraced_builds import describe_untraced_build
+from comity.steps.dbt.untraced_builds import describe_failed_build, describe_untraced_build
 from comity.steps.dbt.untraced_values import UntracedValues, annotate_copies, describe_copies
 from comity.steps.enforcement.export_checks import require_allowlist
 from comity.steps.engines.postgresql_statistics import clear_statistics
@@ -256,6 +256,8 @@ class PermitEnforcer:
         """Drop the export views that expose the rows of a failed model, or that dbt didn't get as far as checking."""
         built = [key for key, result in self._results.read_latest().items() if result.problem is None]
         failed = self._attempted.difference(built)
+        for key in sorted(failed & self._untraced.with_governed_rows):
+            self._report_failed_build(adapter, key)
         for warning in self._exposed.check_unrecorded_models(
             adapter, failed, self._results.list_overwritten()
         ):
@@ -265,6 +267,14 @@ class PermitEnforcer:
             log_to_dbt(warning)
         for warning in self._exposed.check_unbuilt_views(adapter, built):
             log_to_dbt(warning)
+
+    def _report_failed_build(self, adapter: Any, key: str) -> None:
+        """Let the next build tell the rows that this one has committed from those of an ungoverned run."""
+        recorded = self._plan.relations.unrecorded[self._plan.names[key]].recorded
+        with adapter.connection_named("comity"):
+            build = describe_failed_build(DbtModel(adapter, self._manifest.nodes[key], {}), recorded)
+        if build is not None and self._follow_up is not None:
+            self._follow_up(FollowUpRequest(self._plan.revision, {}, untraced={key: build}))
 
     def on_refused_start(self, adapter: Any) -> None:
         """Drop the export views that an earlier step has left unchecked, although this one may build nothing."""

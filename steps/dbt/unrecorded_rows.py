@@ -20,6 +20,7 @@ from comity.steps.dbt.built_relation import open_relation
 from comity.steps.dbt.lost_classes import UndeclaredSourcesError
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.record_comparison import compare_with_record
+from comity.steps.dbt.relation_content import hash_model_table
 from comity.steps.dbt.unrecorded_classes import find_missing_classes, format_column_classes
 from comity.steps.dbt.untraced_builds import build_unknown_classes_error, require_known_classes
 from comity.steps.dbt.untraced_values import UntracedValues, format_copies
@@ -60,9 +61,12 @@ def check_unrecorded_rows(
         return
     comparison = compare_with_record(model, builds.recorded)
     if comparison == "same":
+        untraced.with_governed_rows.add(model.id)
         return
-    # An unfinished build may explain the change, but an ungoverned one may have run before or after it.
-    if comparison == "changed" and not (builds.is_known and is_waived):
+    if comparison == "changed" and _is_left_by_failed_build(model, builds):
+        untraced.with_governed_rows.add(model.id)
+    # A killed build may explain the change, but an ungoverned one may have run before or after it.
+    elif comparison == "changed" and not (builds.is_known and is_waived):
         untraced.with_changed_rows.add(model.id)
 
     if not is_waived:
@@ -84,6 +88,12 @@ def check_unrecorded_rows(
     if is_overwritten:
         untraced.mark_overwritten(model)
     _require_classes(model, permitted, builds, copies)
+
+
+def _is_left_by_failed_build(model: DbtModel, builds: UnrecordedBuilds) -> bool:
+    digests = {build.left_digest for build in builds.untraced if build.left_digest}
+    content = hash_model_table(model) if digests else None
+    return content is not None and content.digest in digests
 
 
 def _require_classes(

@@ -13,10 +13,11 @@ from typing import Any, Final
 import msgspec
 
 from comity.node.client import CodedReason
-from comity.node.client.relation_schemas import UnrecordedBuilds, UntracedBuild
+from comity.node.client.relation_schemas import InputRelation, UnrecordedBuilds, UntracedBuild
 from comity.protocol.serialization.identifiers import sha256
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.model_variables import read_model_variables
+from comity.steps.dbt.relation_content import hash_model_table
 from comity.steps.tables.formats import UnwritableError
 
 _UNKNOWN_CLASSES: Final = (
@@ -42,6 +43,14 @@ def describe_untraced_build(
     if is_traced:
         return UntracedBuild(secrets.token_hex(8), inputs=compared)
     return UntracedBuild(secrets.token_hex(8), _hash(model.sql), _hash_settings(model, manifest), compared)
+
+
+def describe_failed_build(model: DbtModel, recorded: InputRelation | None) -> UntracedBuild | None:
+    """Describe what a failed build has left in its table, or return `None` if it isn't known to have changed."""
+    content = hash_model_table(model) if recorded and recorded.digest else None
+    if content is None or recorded is None or content.digest == recorded.digest:
+        return None
+    return UntracedBuild(secrets.token_hex(8), left_digest=content.digest)
 
 
 def require_known_classes(

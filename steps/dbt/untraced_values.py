@@ -66,6 +66,8 @@ class UntracedValues:
         self._unrecorded = UnrecordedValues(manifest)
         self.with_changed_rows = set[str]()
         """The models whose tables have changed since their records."""
+        self.with_governed_rows = set[str]()
+        """The models whose tables were found to have only the rows of governed builds."""
         self._with_copies = set[str]()
         """The models in which this command has found copies."""
         self._overwritten = {key for key, name in plan.names.items() if name in plan.relations.overwritten}

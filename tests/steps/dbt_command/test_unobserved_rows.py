@@ -122,10 +122,21 @@ def test_export_view_does_not_show_the_rows_of_an_ungoverned_build(start, upstre
     shop.dbt("build", "--select", "+mart").expect(0)
 
 
-def test_user_may_accept_the_rows_of_a_failed_build(start):
+def test_rows_of_failed_builds_may_be_exported_after_a_retry(start):
+    shop = start(MASK)
+    shop.dbt("build", "--select", "+feed").expect(0)
+    fail_build(shop)
+    fail_build(shop)
+
+    shop.dbt("build", "--select", "+feed").expect(0)
+    shop.dbt("build", "--select", "feed").expect(0)
+
+
+def test_user_may_accept_the_rows_that_an_unfinished_build_may_explain(start):
     shop = start(FILTER)
     shop.dbt("build", "--select", "+feed").expect(0)
     fail_build(shop)
+    shop.query("insert into history values (2, 'south')")
 
     shop.dbt("--unbound-reads", "allow", "build", "--select", "+feed").expect(0)
     shop.dbt("build", "--select", "+feed").expect(0)
