@@ -68,7 +68,7 @@ class ExposedViews:
         manifest: Any,
         untraced: UntracedValues,
         self_test: SelfTest,
-        explain_outdated: Callable[[DbtModel, DbtModel], str] = lambda *_: "",
+        explain_outdated: Callable[[DbtModel, DbtModel], str] = lambda _view, _model: "",
     ) -> None:
         self._plan = plan
         self._explain_outdated = explain_outdated
