@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
 from itertools import chain, islice, product
@@ -333,7 +333,7 @@ class ListTracer:
             sources.inputs += (
                 pair for pair in writes if pair[1].body.intent in intents or is_adopted(core, body)
             )
-        if _has_older_rows(version) and retains_unobserved_rows(core, version, writes):
+        if _has_older_rows(version) and retains_unobserved_rows(version, writes):
             upstream = {body.asset: list_upstream_assets(inputs)}
             sources.unobserved |= self.list_missed(
                 body.asset, body.content.columns, upstream, is_retained=True
@@ -364,6 +364,8 @@ class ListTracer:
             self._may_be_filtered[table] = is_masked or bool(find_current_list_obligations(core, table))
         if self._may_be_filtered[table]:
             missing = find_own_lists(core, table, list_added_obligations(core, version), ())
+            if core.record_set.get(version.body.permit) is None:
+                missing = _find_later_lists(core, version)
             for each in missing:
                 masked = _add_other_columns(each, version) if each.code == FIXED else each
                 sources.unknown.add(replace(masked, is_missing=True))
@@ -385,6 +387,25 @@ class ListTracer:
         previous_id = version.body.previous
         if _has_older_rows(version) and previous_id and core.record_set.get(previous_id) is None:
             sources.unknown.update(replace(each, retained_by=table) for each in unknown)
+
+
+def _find_later_lists(core: CoalitionCore, version: Version) -> set[AppliedList]:
+    """Return the masks and filters that a table has gained since a version whose permit was pruned."""
+    applied = defaultdict[tuple[str, str], set[str]](set)
+    for each in _find_recorded_lists(list_records_across_coalitions(core, version)):
+        applied[each.asset, each.code].update(each.columns)
+    later = set[AppliedList]()
+    for each in _find_recorded_lists(find_last_writes(core, version.body.asset, version.header.realm, NOW)):
+        columns = applied.get((each.asset, each.code))
+        if columns is None or not columns.issuperset(each.columns):
+            later.add(replace(each, columns=tuple(sorted(set(each.columns).difference(columns or ())))))
+    return later
+
+
+def _find_recorded_lists(records: Iterable[CoalitionVersion]) -> Iterator[AppliedList]:
+    for core, record in records:
+        state = record.header.governance
+        yield from find_own_lists(core, record.body.asset, state.restrictions if state else (), ())
 
 
 def _add_other_columns(applied: AppliedList, version: Version) -> AppliedList:

@@ -61,20 +61,14 @@ def may_have_unobserved_rows(last_writes: Sequence[CoalitionVersion]) -> bool:
     )
 
 
-def retains_unobserved_rows(
-    core: CoalitionCore, version: Version, last_writes: Sequence[CoalitionVersion]
-) -> bool:
+def retains_unobserved_rows(version: Version, last_writes: Sequence[CoalitionVersion]) -> bool:
     """Check the same for the rows that a version has retained after `last_writes`."""
     if CHANGED_ROWS_SUFFIX in version.body.content.media_type:
         return True
     if not last_writes:
         # Otherwise, the previous version was pruned.
         return version.body.previous is None
-    if any(adopts_new_rows(*pair) for pair in last_writes):
-        return True
-    # A period in audit mode after this version counts for the next one.
-    was_audited = any(has_record_gap(*pair, "audit_mode") for pair in last_writes)
-    return was_audited and not has_record_gap(core, version, "audit_mode")
+    return may_have_unobserved_rows(last_writes)
 
 
 def list_upstream_assets(inputs: Iterable[CoalitionVersion]) -> set[str]:

@@ -42,9 +42,7 @@ from comity.protocol.bodies.execution import LaunchTicket, MaterializationRecord
 from comity.protocol.bodies.recipient_changes import RECIPIENT_CLAIM
 from comity.protocol.bodies.recipient_entries import RECIPIENT_ENTRY_CLAIM
 from comity.protocol.decision_inputs.code_reviews import OUTCOMES
-from comity.protocol.decision_inputs.masked_columns import OLDER_ROWS_SUFFIX
 from comity.protocol.decision_inputs.record_dependencies import iter_transitive_dependencies
-from comity.protocol.decision_inputs.value_obligations import REPLACEMENTS
 from comity.protocol.errors import ConfigError
 from comity.protocol.serialization.body_decoding import DecodedRecord, try_decode_record
 from comity.protocol.serialization.encoding import CanonicalStruct
@@ -193,31 +191,11 @@ def _find_needed_record_ids(store: StorePruner, before: int, progress: OnPrunePr
         version for head in store.list_head_ids() for version in _iter_retained_versions(store, head)
     )
     needed: set[bytes] = set()
-    targets = {*newer, *current_versions}
-    while targets:
-        previous = set[bytes]()
-        for record_id, record in iter_transitive_dependencies(
-            targets, lambda key: None if key in needed else find(key)
-        ):
-            needed.add(record_id)
-            previous.update(_list_masked_predecessor(record))
-            if len(needed) % 1_000 == 0:
-                progress("tracing the lineage of newer versions", len(needed))
-        targets = previous - needed
+    for record_id, _ in iter_transitive_dependencies((*newer, *current_versions), find):
+        needed.add(record_id)
+        if len(needed) % 1_000 == 0:
+            progress("tracing the lineage of newer versions", len(needed))
     return needed
-
-
-def _list_masked_predecessor(record: DecodedRecord[CanonicalStruct] | None) -> list[bytes]:
-    """Return the version whose rows a masked version retains. Only its lineage shows whether they are masked."""
-    if record is None or not isinstance(record.body, MaterializationRecord) or record.body.previous is None:
-        return []
-    state = record.header.governance
-    is_masked = state is not None and any(each.code in REPLACEMENTS for each in state.restrictions)
-    return (
-        [record.body.previous]
-        if is_masked and record.body.content.media_type.endswith(OLDER_ROWS_SUFFIX)
-        else []
-    )
 
 
 def _iter_retained_versions(store: StorePruner, newest: bytes) -> Iterator[bytes]:

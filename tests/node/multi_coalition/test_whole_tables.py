@@ -178,6 +178,26 @@ def test_full_refresh_in_one_partition_clears_the_others(study_harness):
     assert warehouse.export("mon")
 
 
+@pytest.mark.parametrize("was_applied", [False, True])
+def test_pruning_does_not_change_whether_retained_rows_lack_a_mask(study_harness, was_applied):
+    north = study_harness.member(NORTH)
+    strict = build_policy_toml(ENTRIES | {"*/visits": 'internal\nmask = { id = "hidden" }'})
+    lax = build_policy_toml(ENTRIES | {"*/visits": "internal"})
+    study_harness.create_coalition("home", [north], strict if was_applied else lax)
+    warehouse = Warehouse(north)
+    for index in range(6):
+        if index == 1 and not was_applied:
+            study_harness.change_policy("home", [north], strict)
+        warehouse.load("mon")
+        warehouse.build("staged", ["mon"])
+        warehouse.build("daily", ["mon"], keeps_rows=index > 0)
+    assert warehouse.export("mon") == was_applied
+
+    prune_decisions(study_harness, north)
+
+    assert warehouse.export("mon") == was_applied
+
+
 @pytest.mark.parametrize("event", ["restore", "prune", "upgrade"])
 def test_retained_rows_of_another_partition_stay_outdated(study_harness, event):
     warehouse = create_warehouse(study_harness)

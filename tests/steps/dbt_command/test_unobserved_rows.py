@@ -176,7 +176,7 @@ def test_rows_without_the_masked_column_may_be_exported(start):
     shop.dbt("build", "--select", "+feed").expect(0)
 
 
-def test_pruning_keeps_the_evidence_that_retained_rows_lack_a_mask(start):
+def test_retained_rows_from_audit_mode_still_lack_a_mask_after_pruning(start):
     shop = start(MASK)
     shop.dbt("build", "--select", "+staged").expect(0)
     build_without_enforcement(shop, "audit mode")
