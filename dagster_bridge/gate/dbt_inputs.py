@@ -25,7 +25,7 @@ from comity.node.client.stored_data_schemas import InspectionStatus, PartitionNa
 from comity.protocol.decision_inputs.setting_names import get_setting_name
 from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS
 from comity.steps.dbt.live_tables import LiveTable, get_manifest_relation
-from comity.steps.dbt.relation_rules import describe_other_relation
+from comity.steps.dbt.relation_rules import describe_changed_table, describe_other_relation
 from comity.steps.dbt.step_plan import fetch_step_relations
 from comity.steps.enforcement.existing_data import check_provable_obligations, is_restriction_checked
 from comity.steps.enforcement.obligations import NOT_ENFORCEABLE
@@ -58,6 +58,7 @@ def verify_dbt_inputs(
         for recorded in inspection.fetch_inputs(names):
             asset = models[recorded.asset]
             relation = recorded.relation
+            inspection.inspect_hashed_tables(recorded)
             if recorded.digest and (recorded.asset, recorded.partition) in step.reads:
                 continue
             is_suspect = relation is not None and not recorded.can_describe(
@@ -74,6 +75,7 @@ class _InputInspection:
     log: dg.DagsterLogManager
     warnings: set[str] = field(default_factory=set[str])
     visited: set[dg.AssetKey] = field(default_factory=set[dg.AssetKey])
+    hashed: set[str] = field(default_factory=set[str])
 
     def fetch_inputs(self, names: Collection[PartitionName]) -> list[InputRelation]:
         return fetch_step_relations(self.step, RelationsRequest(inputs=list(names), with_permits=True)).inputs
@@ -85,6 +87,31 @@ class _InputInspection:
             self.step.read_input(
                 ProjectStoreInput(asset.name, lambda _: (proven[0].content, UNREAD)), recorded.partition
             )
+
+    def inspect_hashed_tables(self, recorded: InputRelation) -> None:
+        """Refuse an input if it is, or shows, a partitioned table that has changed since its last recorded build."""
+        models = (
+            {asset.name: asset for asset in self.tables.assets.values()} if recorded.hashed_tables else {}
+        )
+        for write in recorded.hashed_tables:
+            relation = write.build.relation
+            if write.asset not in models or relation.key in self.hashed:
+                continue
+            self.hashed.add(relation.key)
+            asset = models[write.asset]
+            table = self.tables.open_table(asset, relation, self.tables.find_target(asset, relation))
+            try:
+                if table.description.error:
+                    raise EngineFailedError(table.description.error)  # handled like a later failure
+                if table.content.digest == write.build.table_digest:
+                    continue
+            except EngineFailedError as exc:
+                self._warn(f"Could not check {relation.name}, so {recorded.asset} is read unverified. {exc}")
+                continue
+            # A Python step holds no lease, so a governed build may have started in the meantime.
+            current = self.fetch_inputs([PartitionName(recorded.asset, recorded.partition)])
+            if any(write in each.hashed_tables for each in current):
+                raise self._build_error("content_changed", recorded, describe_changed_table(write.asset))
 
     def _inspect_model(self, asset: DbtAsset, recorded: InputRelation) -> list[LiveTable]:
         """Check a model's tables, and return them if hashes prove all of those that the step is expected to read."""

@@ -14,6 +14,7 @@ from comity.node.client.step_schemas import InputSpec, OutputSpec, StepRequest
 from comity.node.client.stored_data_schemas import PartitionName
 from comity.node.derived_state.assets import format_local_asset_name, resolve_asset_id
 from comity.node.derived_state.recipients import get_feed_asset, list_recipients
+from comity.node.derived_state.table_digests import may_get_table_digest
 from comity.node.intents.drafting.credentials_and_tickets import predict_environment
 from comity.node.intents.drafting.drafts import RUN_ID_CHARS_MAX, is_covered_by_audit_mode, is_governed
 from comity.node.intents.execution.delivery_observations import require_route
@@ -96,12 +97,17 @@ def _build_lease(at: RequestContext, request: LeaseRequest) -> Lease | None:
     # A worker can delay only the jobs that write the assets and the environment that its token covers.
     outside = [asset for asset in inputs if not at.is_asset_in_scope(asset, realm)]
     unreserved = {asset: inputs.pop(asset) for asset in outside}
+    outputs = _group_partitions(at, request.outputs)
+    for asset, partitions in outputs.items():
+        # A table's digest describes all of its partitions, so they can't be built at the same time.
+        if "" not in partitions and may_get_table_digest(at.core, asset, realm):
+            partitions.add("")
     return Lease(
         caller=_get_caller(at),
         realm=realm,
         run=escape_inline(request.run[:RUN_ID_CHARS_MAX]),
         step=escape_inline(request.step[:RUN_ID_CHARS_MAX]),
-        outputs=_group_partitions(at, request.outputs),
+        outputs=outputs,
         inputs=inputs,
         # Without a permit, a worker can't read those inputs at all.
         unreserved=unreserved if request.outputs else {},

@@ -124,11 +124,11 @@ class LeaseQueue:
         self._save()
         return None
 
-    def is_being_written(self, asset: str) -> bool:
-        """Check whether a step in any environment holds an unexpired lease with an asset ID among its outputs."""
+    def is_being_written(self, asset: str, realm: str = "") -> bool:
+        """Check whether a step in an environment, or by default in any, holds an unexpired lease to write an asset."""
         now = self._clock.monotonic()
         held = (lease for lease in self._leases.values() if lease.is_held and lease.expires_at > now)
-        return any(asset in lease.outputs for lease in held)
+        return any(asset in lease.outputs and realm in ("", lease.realm) for lease in held)
 
     def list_versions_being_sent(self) -> list[bytes]:
         """Return the IDs of the versions whose exports hold the lease on their destination."""

@@ -9,8 +9,10 @@ from typing import Final
 from starlette.responses import Response
 
 from comity.node.access_checks.list_trust import find_stored_lists
+from comity.node.access_checks.request import list_step_permits
 from comity.node.api.context import (
     NodeContextParam,
+    RequestContext,
     build_json_response,
     create_role_routes,
     run_generator_incrementally,
@@ -29,9 +31,10 @@ from comity.node.client.relation_schemas import (
     InputRelation,
     RelationsRequest,
     RelationsResponse,
+    RelationWrite,
     UnrecordedBuilds,
 )
-from comity.node.client.stored_data_schemas import PARTITIONS_PER_REQUEST_MAX, PartitionName
+from comity.node.client.stored_data_schemas import PARTITIONS_PER_REQUEST_MAX, PartitionName, Relation
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import resolve_asset_id
 from comity.node.derived_state.automation_credentials import get_default_environment
@@ -42,8 +45,10 @@ from comity.node.derived_state.model_lineage import find_model_lineage, save_mod
 from comity.node.derived_state.record_gaps import list_overwritten_assets
 from comity.node.derived_state.relations import RelationIndex
 from comity.node.derived_state.replaced_versions import describe_latest_record
+from comity.node.derived_state.table_digests import iter_outputs_to_hash
 from comity.node.derived_state.unrecorded_builds import (
     describe_unrecorded_builds,
+    find_unrecorded_views,
     has_unfinished_build,
     save_untraced_build,
 )
@@ -129,10 +134,7 @@ async def find_relations(at: NodeContextParam, body: RelationsRequest) -> Respon
         if not (is_input or at.is_asset_in_scope(name.asset, realm)):
             return None
         described = index.describe_input(name, with_permits=body.with_permits, with_gaps=body.with_gaps)
-        if described is None or not described.gaps:
-            return described
-        asset = resolve_asset_id(at.core, name.asset)
-        return replace(described, is_being_written=at.dependencies.leases.is_being_written(asset))
+        return described and _add_current_writers(at, described, index.list_hashed_tables(name), realm)
 
     inputs = await run_generator_incrementally(at.service, _map_incrementally(describe, body.inputs))
     if body.outputs is not None:
@@ -147,6 +149,11 @@ async def find_relations(at: NodeContextParam, body: RelationsRequest) -> Respon
         response.overwritten.extend(
             await at.service.call(list_overwritten_assets, at.core, body.defined, realm)
         )
+        response.unrecorded_views.update(await at.service.call(_find_abandoned_views, at, body, realm))
+    if body.with_outputs_to_hash:
+        await at.authorize_request(intent := parse_hex_id(body.intent, "intent"))
+        for each in await at.service.call(list_step_permits, at.core, intent):
+            response.outputs_to_hash.extend(iter_outputs_to_hash(each.intent.body, each.permit.body))
     if body.retaining:
         _require_request_size(body.retaining)
         await at.authorize_request(intent := parse_hex_id(body.intent, "intent"))
@@ -157,7 +164,7 @@ async def find_relations(at: NodeContextParam, body: RelationsRequest) -> Respon
                 return
             response.unrecorded[name] = replace(
                 builds or UnrecordedBuilds({}, has_other_code=True, is_known=False),
-                recorded=index.describe_input(PartitionName(name), with_permits=False),
+                recorded=index.describe_retained_table(name),
                 relations=index.list_asset_relations(name),
             )
 
@@ -171,6 +178,33 @@ async def find_relations(at: NodeContextParam, body: RelationsRequest) -> Respon
         production = RelationIndex(at.core, PRODUCTION)
         response.production_relations.extend(await at.service.call(production.list_relations, targets))
     return build_json_response(replace(response, inputs=list(filter(None, inputs))))
+
+
+def _add_current_writers(
+    at: RequestContext, described: InputRelation, hashed: Sequence[RelationWrite], realm: str
+) -> InputRelation:
+    """Fill in the fields of an input that depend on the leases that steps hold now."""
+    leases = at.dependencies.leases
+    idle = [
+        each for each in hashed if not leases.is_being_written(resolve_asset_id(at.core, each.asset), realm)
+    ]
+    is_written = bool(described.gaps) and leases.is_being_written(resolve_asset_id(at.core, described.asset))
+    return replace(described, hashed_tables=idle, is_being_written=is_written)
+
+
+def _find_abandoned_views(
+    at: RequestContext, request: RelationsRequest, realm: str
+) -> dict[str, list[Relation]]:
+    """Return a project's unrecorded views, except those that another step is still building."""
+    views = find_unrecorded_views(at.core, realm)
+    abandoned: dict[str, list[Relation]] = {}
+    for name in request.defined if views else ():
+        asset = resolve_asset_id(at.core, name)
+        if asset in views and (
+            name in (request.outputs or ()) or not at.dependencies.leases.is_being_written(asset, realm)
+        ):
+            abandoned[name] = views[asset]
+    return abandoned
 
 
 def _list_column_classes(core: CoalitionCore) -> list[str]:

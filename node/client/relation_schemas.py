@@ -38,6 +38,8 @@ class RelationsRequest:
     """The project's models, for `roles` in the response."""
     retaining: list[str] = field(default_factory=list[str])
     """The outputs of `intent` that may retain rows, for `unrecorded` in the response."""
+    with_outputs_to_hash: bool = False
+    """Whether to fill in `outputs_to_hash` for `intent`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,6 +114,8 @@ class InputRelation:
 
     That is a partition of an unpartitioned version, the reverse, or another partition with additional column classes.
     """
+    hashed_tables: list[RelationWrite] = field(default_factory=list[RelationWrite])
+    """The builds with a `table_digest`, of the asset or of the tables behind it, unless a step is writing them."""
 
     def find_generation(self, relation: Relation) -> int:
         """Return the version that a reader of `relation` can cite, or 0 if there is none."""
@@ -144,7 +148,7 @@ class InputRelation:
 
 @dataclass(frozen=True, slots=True)
 class UntracedBuild:
-    """A build of a dbt model whose classes are known only once it has stored its rows.
+    """A build of a dbt model whose classes are known only once it has stored its rows, or of a view in an export.
 
     Attributes:
         name: A random name for this attempt.
@@ -153,6 +157,7 @@ class UntracedBuild:
         inputs: dbt's unique IDs of the nodes whose values untraced code may copy.
         is_rejected: Whether the database has rejected the build, which then stored nothing.
         left_digest: For a build that began with the recorded rows and failed, the table's content digest afterward.
+        view: For a view that is an export, or that an export shows, its relation.
     """
 
     name: str
@@ -161,6 +166,7 @@ class UntracedBuild:
     inputs: list[str] = field(default_factory=list[str])
     is_rejected: bool = False
     left_digest: str = ""
+    view: Relation | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,7 +180,7 @@ class UnrecordedBuilds:
     untraced: list[UntracedBuild] = field(default_factory=list[UntracedBuild])
     """Those of the builds whose permits may lack a class."""
     recorded: InputRelation | None = None
-    """The latest version, unless the table is partitioned or has none."""
+    """The latest version. For a partitioned table, it has the whole table's digest, or is None without one."""
     is_known: bool = True
     """Whether the node knows of any such build. If not, only a hash can reveal one, such as a run of plain dbt."""
     relations: list[Relation] = field(default_factory=list[Relation])
@@ -197,6 +203,10 @@ class RelationsResponse:
     """The outputs that have been recorded before. It may also list such `defined` assets."""
     inputs: list[InputRelation] = field(default_factory=list[InputRelation])
     """The requested inputs that have a record."""
+    unrecorded_views: dict[str, list[Relation]] = field(default_factory=dict[str, list[Relation]])
+    """For each `defined` asset, the views whose queries an earlier step may have replaced without a record."""
+    outputs_to_hash: list[str] = field(default_factory=list[str])
+    """The IDs of the partitioned outputs whose builds must report a `table_digest`."""
     is_active_preview: bool = False
     """Whether the request is for a preview that has been started, and hasn't ended or expired."""
     roles: dict[str, ExportRole] = field(default_factory=dict[str, ExportRole])

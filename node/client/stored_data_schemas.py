@@ -147,6 +147,8 @@ class RelationBuild:
     """Whether other nodes' hooks once wrote the table, but no longer do, and this build has accounted for its rows."""
     view_definition: str = ""
     """For a view, a digest of the query that the database stores, if that is known."""
+    table_digest: str = ""
+    """If a partition was built and its rows are masked or filtered, the content digest of the whole table."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -34,16 +34,19 @@ from comity.node.derived_state.export_entries import is_explicit_export_decision
 from comity.node.derived_state.exports import has_exact_entry
 from comity.node.derived_state.mixed_builds import LaterBuilds
 from comity.node.derived_state.record_gaps import (
+    NO_KNOWN_WRITES,
     find_declared_sources,
     find_record_gaps,
     has_record_gap,
     has_unrecorded_source,
     is_known_view,
+    list_view_sources,
 )
 from comity.node.derived_state.replaced_versions import ReplacedVersion
 from comity.node.derived_state.step_responses import build_outputs_from_claims
 from comity.node.derived_state.stricter_rules import find_outdated_columns
-from comity.node.derived_state.versions import Version, list_records_across_coalitions
+from comity.node.derived_state.versions import Version, list_latest_versions, list_records_across_coalitions
+from comity.node.derived_state.whole_tables import NOW, find_last_writes
 from comity.node.store.state_rows import DatasetRow, RelationRow, VersionRelationRow
 from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.decision_inputs.column_classes import PERSONAL, PLAIN
@@ -91,6 +94,7 @@ class RelationIndex:
         self._realm = realm
         self._versions: dict[bytes, ReplacedVersion | None] = {}
         self._later_builds = LaterBuilds()
+        self._hashed_tables: dict[str, list[RelationWrite]] = {}
 
     @cached_property
     def _builds(self) -> defaultdict[str, dict[RelationRow, RelationBuild]]:
@@ -180,6 +184,35 @@ class RelationIndex:
 
     def list_asset_relations(self, name: str) -> list[Relation]:
         return [build.relation for build in self._builds[resolve_asset_id(self._core, name)].values()]
+
+    def list_hashed_tables(self, name: PartitionName) -> list[RelationWrite]:
+        """List the latest builds that have a table digest, of an input and of the tables that it shows as a view."""
+        asset = resolve_asset_id(self._core, name.asset)
+        if asset not in self._hashed_tables:
+            assets = {asset}
+            for pair in list_latest_versions(self._core, asset, name.partition, self._realm)[:1]:
+                assets |= list_view_sources(*pair, NO_KNOWN_WRITES) if self._has_table_digests else set()
+            self._hashed_tables[asset] = [
+                RelationWrite(AssetName.from_id(each).path, build)
+                for each in sorted(assets)
+                for build in self._builds[each].values()
+                if build.table_digest
+            ]
+        return self._hashed_tables[asset]
+
+    @cached_property
+    def _has_table_digests(self) -> bool:
+        return any(build.table_digest for builds in self._builds.values() for build in builds.values())
+
+    def describe_retained_table(self, name: str) -> InputRelation | None:
+        """Describe the version with which a table is compared before a build keeps its rows."""
+        asset = resolve_asset_id(self._core, name)
+        digests = {row.version: build.table_digest for row, build in self._builds[asset].items()}
+        for _, version in find_last_writes(self._core, asset, self._realm, NOW):
+            if digest := digests.get(version.id):
+                last = self.describe_input(PartitionName(name, version.body.partition), with_permits=False)
+                return last and replace(last, digest=digest)
+        return self.describe_input(PartitionName(name), with_permits=False)
 
     def describe_input(
         self, name: PartitionName, *, with_permits: bool, with_gaps: bool = False

@@ -16,6 +16,7 @@ from comity.attestation.evaluation.evaluation_context import Governance
 from comity.attestation.evaluation.inherited_classes import ALL_COLUMNS_KEY, unpack_column_classes
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.relation_schemas import UnrecordedBuilds, UntracedBuild
+from comity.node.client.stored_data_schemas import Relation
 from comity.node.core.core import CoalitionCore
 from comity.node.core.crossings import list_linked_intents
 from comity.node.core.heads import list_effective_heads
@@ -105,7 +106,17 @@ def describe_unrecorded_builds(core: CoalitionCore, intent_id: bytes, asset: str
 def _list_untraced_builds(core: CoalitionCore, asset: str, realm: str) -> list[UntracedBuild]:
     rows = core.coalitions.node_state.find_all(UntracedBuildRow, realm, asset)
     builds = (msgspec.json.decode(row.build, type=UntracedBuild) for row in rows)
-    return [build for build in builds if not build.is_rejected]
+    return [build for build in builds if not build.is_rejected and build.view is None]
+
+
+def find_unrecorded_views(core: CoalitionCore, realm: str) -> dict[str, list[Relation]]:
+    """Return the views whose builds have started and have no record, by the IDs of their enforced assets."""
+    views = defaultdict[str, list[Relation]](list)
+    for row in core.coalitions.node_state.find_all(UntracedBuildRow, realm):
+        build = msgspec.json.decode(row.build, type=UntracedBuild)
+        if build.view is not None and not build.is_rejected and not core.read_audit_mode().covers(row.asset):
+            views[row.asset].append(build.view)
+    return dict(views)
 
 
 def _list_rejected_intents(core: CoalitionCore, asset: str, realm: str) -> set[bytes]:

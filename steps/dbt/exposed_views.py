@@ -8,6 +8,7 @@ build fails or is killed after it has changed the model's table, no record descr
 
 from __future__ import annotations
 
+import threading
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
@@ -29,7 +30,7 @@ from comity.steps.dbt.relation_content import hash_model_table
 from comity.steps.dbt.relation_rules import RelationRules
 from comity.steps.dbt.scans import plan_scans
 from comity.steps.dbt.self_test import SelfTest
-from comity.steps.dbt.stored_views import trace_stored_query
+from comity.steps.dbt.stored_views import list_mentioned_models, trace_stored_query
 from comity.steps.dbt.table_changes import drop_relation
 from comity.steps.dbt.untraced_models import UNTRACED_CODE
 from comity.steps.dbt.untraced_values import UntracedValues
@@ -79,6 +80,8 @@ class ExposedViews:
         self._selected = {*plan.models, *plan.predicted, *plan.stopped, *plan.left_out}
         self._enforced = RelationRules(plan.relations)
         self._recorded = RelationRules(replace(plan.relations, writes=plan.relations.export_writes))
+        self._lock = threading.Lock()
+        self._stored_parents: dict[str, set[str]] = {}
         self._unscanned = set[str]()
         """The selected exports that show new rows. Their own builds scan them, unless dbt doesn't get that far."""
 
@@ -143,7 +146,7 @@ class ExposedViews:
                     self._unscanned.add(view.id)
                 continue
             if is_enforced:
-                cause = replace(cause, message=f"{cause.message} {_drop_view(view)}")
+                cause = replace(cause, message=f"{cause.message} {drop_export_view(view)}")
             if is_selected:
                 warnings.append(cause.message)
             else:
@@ -156,7 +159,7 @@ class ExposedViews:
             with adapter.connection_named("comity"):
                 view = DbtModel(adapter, self._manifest.nodes[key], {})
                 if cause := self._check_values(view):
-                    yield f"{cause.message} {_drop_view(view)}"
+                    yield f"{cause.message} {drop_export_view(view)}"
 
     def check_altered_models(self, adapter: Any, results: ModelResultsFile) -> Iterator[str]:
         """Drop the export views that show what another node has written to a table, and yield a warning for each."""
@@ -175,7 +178,7 @@ class ExposedViews:
                         continue
                     if cause := self._check_values(view):
                         self._unscanned.discard(export)
-                        yield f"{cause.message} {_drop_view(view)}"
+                        yield f"{cause.message} {drop_export_view(view)}"
 
     def list_unfinished_models(self, selected: Collection[str]) -> set[str]:
         """Return the shown models that an earlier step may have changed without a record, and that no other writes."""
@@ -203,7 +206,7 @@ class ExposedViews:
         for key in sorted(self._exports_by_model.keys() & keys):
             with adapter.connection_named("comity"):
                 model = DbtModel(adapter, self._manifest.nodes[key], {})
-                views = list(filter(self._is_enforced, self._list_views(model)))
+                views = self.list_enforced_views(model)
                 recorded = self._find_record(key)
                 if not views or (comparison := compare_with_record(model, recorded)) == "same":
                     continue
@@ -218,7 +221,7 @@ class ExposedViews:
                         cause = self._check_values(view)
                     if cause is not None:
                         self._unscanned.discard(view.id)
-                        yield f"{cause.message} {_drop_view(view)}"
+                        yield f"{cause.message} {drop_export_view(view)}"
 
     def _check_recorded_rows(self, view: DbtModel, model: DbtModel) -> CodedReason | None:
         """Explain why a view can't show a model's unrecorded rows, unless it still has its own recorded rows."""
@@ -238,9 +241,24 @@ class ExposedViews:
     def _find_record(self, key: str) -> InputRelation | None:
         return self._plan.view_records.get(self._plan.names.get(key, ""))
 
+    def load_stored_parents(self, adapter: Any) -> None:
+        """Find the models that the stored queries of views from audit mode mention, because no record lists them."""
+        with self._lock:
+            if self._stored_parents or self._manifest is None:
+                return
+            records = self._plan.view_records.values()
+            pending = [self._ids.get(each.asset, "") for each in records if "audit_mode" in each.gaps]
+            for key in pending:
+                if key in self._manifest.nodes and key not in self._stored_parents:
+                    view = DbtModel(adapter, self._manifest.nodes[key], {})
+                    self._stored_parents[key] = list_mentioned_models(view, self._manifest)
+                    pending += self._stored_parents[key]
+            if self._stored_parents:
+                vars(self).pop("_exports_by_model", None)
+
     def _list_parents(self, key: str) -> set[str]:
         """Return the models that a view reads, according to its record or to the project, which may have changed."""
-        parents = set[str]()
+        parents = set(self._stored_parents.get(key, ()))
         if recorded := self._find_record(key):
             parents.update(self._ids.get(name, "") for name in list_source_names(recorded))
         if self._manifest.nodes[key].config.get("materialized") == "view":
@@ -271,6 +289,9 @@ class ExposedViews:
             ):
                 views.append(view)
         return views
+
+    def list_enforced_views(self, model: DbtModel) -> list[DbtModel]:
+        return list(filter(self._is_enforced, self._list_views(model)))
 
     def _is_enforced(self, view: DbtModel) -> bool:
         write = self._enforced.find_write(view.relation)
@@ -418,6 +439,7 @@ def _name_rules(rules: Iterable[CodedReason]) -> set[str]:
     return names
 
 
-def _drop_view(view: DbtModel) -> str:
+def drop_export_view(view: DbtModel) -> str:
     # The project may now configure the export as a table, which dbt would try to drop instead.
-    return f"{drop_relation(view, is_view=True)} Build {view.node.name} to create it again."
+    outcome = drop_relation(view, is_view=True)
+    return f"{outcome} To create the export {view.node.name} again, build with `--select +{view.node.name}`."

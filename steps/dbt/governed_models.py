@@ -74,7 +74,13 @@ from comity.steps.dbt.restricting import (
     restrict_model_query,
     uses_python_functions,
 )
-from comity.steps.dbt.scans import describe_content, measure_model, plan_scans, require_pii_scan
+from comity.steps.dbt.scans import (
+    add_table_digest,
+    describe_content,
+    measure_model,
+    plan_scans,
+    require_pii_scan,
+)
 from comity.steps.dbt.self_test import SelfTest
 from comity.steps.dbt.source_classes import SourceClasses
 from comity.steps.dbt.source_files import SourceFileCheck
@@ -85,6 +91,7 @@ from comity.steps.dbt.unrecorded_rows import (
     describe_retained_classes,
     has_personal_column,
 )
+from comity.steps.dbt.unrecorded_views import UnrecordedViews
 from comity.steps.dbt.untraced_builds import describe_failed_build, describe_untraced_build
 from comity.steps.dbt.untraced_values import UntracedValues, annotate_copies, describe_copies
 from comity.steps.enforcement.export_checks import require_allowlist
@@ -168,6 +175,7 @@ class PermitEnforcer:
         self._source_classes = SourceClasses(plan)
         self._untraced = UntracedValues(plan)
         self._exposed = ExposedViews(plan, None, self._untraced, self._self_test, self._explain_outdated_view)
+        self._unrecorded_views = UnrecordedViews(plan, None, self._exposed)
         self._graph: Mapping[str, Any] = {}
         self._undeclared_exports = UndeclaredExports(plan)
         self._manifest: Any = None
@@ -196,6 +204,7 @@ class PermitEnforcer:
         self._exposed = ExposedViews(
             self._plan, manifest, self._untraced, self._self_test, self._explain_outdated_view
         )
+        self._unrecorded_views = UnrecordedViews(self._plan, manifest, self._exposed)
         self._undeclared_exports = UndeclaredExports(self._plan, manifest)
         self._plan.stopped.update(find_project_problems(self._plan, manifest))
         for model, tables in find_failure_tables(manifest).items():
@@ -233,11 +242,15 @@ class PermitEnforcer:
 
     def on_before_models(self, adapter: Any, selected: Iterable[str]) -> None:
         """Have the step record the unselected views whose rows have changed, or else stop their readers."""
+        with adapter.connection_named("comity"):
+            self._exposed.load_stored_parents(adapter)
         permitted = self._plan.models.keys() & selected
         readers = permitted - self._plan.stopped.keys()
         unfinished = self._exposed.list_unfinished_models(permitted)
         # A selected model may be repaired by its build, so its export views are checked afterward.
         self._attempted |= unfinished & permitted
+        for warning in self._unrecorded_views.drop_exports(adapter, except_models=readers):
+            log_to_dbt(warning)
         for warning in self._exposed.check_unrecorded_models(adapter, unfinished - permitted):
             log_to_dbt(warning)
         if not self._plan.inputs:
@@ -258,6 +271,8 @@ class PermitEnforcer:
         failed = self._attempted.difference(built)
         for key in sorted(failed & self._untraced.with_governed_rows):
             self._report_failed_build(adapter, key)
+        for warning in self._unrecorded_views.drop_exports(adapter, except_models=built):
+            log_to_dbt(warning)
         for warning in self._exposed.check_unrecorded_models(
             adapter, failed, self._results.list_overwritten()
         ):
@@ -278,6 +293,8 @@ class PermitEnforcer:
 
     def on_refused_start(self, adapter: Any) -> None:
         """Drop the export views that an earlier step has left unchecked, although this one may build nothing."""
+        for warning in self._unrecorded_views.drop_exports(adapter):
+            log_to_dbt(warning)
         unfinished = self._exposed.list_unfinished_models(self._plan.models)
         for warning in self._exposed.check_unrecorded_models(adapter, unfinished):
             log_to_dbt(warning)
@@ -291,6 +308,7 @@ class PermitEnforcer:
         # Untraced code, such as a pre-hook, may have stored rows before the error.
         if build is not None and not build.inputs:
             self._send_untraced_build(model, replace(build, is_rejected=True))
+            self._unrecorded_views.forget_rejected_build(model)
 
     def on_before_build(self, model: DbtModel) -> None:
         """Restrict a model's query to its permit before dbt builds it.
@@ -308,8 +326,8 @@ class PermitEnforcer:
         watch_replacement(model, lambda: self._check_reused_table(model))
 
     def _announce_untraced_build(self, model: DbtModel) -> None:
-        """Tell the node about a build whose classes would remain unknown if it were interrupted."""
-        build = describe_untraced_build(
+        """Tell the node about a build whose classes or stored query would remain unknown if it were interrupted."""
+        build = self._unrecorded_views.start_build(model) or describe_untraced_build(
             model,
             self._manifest,
             is_traced=model.id not in self._tracer.postponed,
@@ -457,9 +475,17 @@ class PermitEnforcer:
         builds = self._plan.relations.unrecorded.get(self._plan.names.get(model.id, ""))
         if builds is None or state.has_checked_unrecorded_rows:
             return
+        with self._lock:
+            earlier = self._results.read_latest().get(model.id)
         try:
             check_unrecorded_rows(
-                model, permitted, builds, self._untraced, self._manifest, is_waived=self._plan.is_waived
+                model,
+                permitted,
+                builds,
+                self._untraced,
+                self._manifest,
+                is_waived=self._plan.is_waived,
+                earlier=earlier,
             )
         except UndeclaredSourcesError as exc:
             # The model is stopped unless the follow-up decision grants these classes.
@@ -710,6 +736,11 @@ class PermitEnforcer:
             content = replace(content, media_type=content.media_type + CHANGED_ROWS_SUFFIX)
         definition = digest_definition(model, state.definition)
         result = describe_content(model, content, permitted, state.withheld.columns, definition)
+        if (
+            permitted.asset in self._plan.relations.outputs_to_hash
+            and model.id not in self._plan.without_digest
+        ):
+            result = add_table_digest(model, result)
         self._append_result(
             replace(
                 self._untraced.mark_result(model, result, keeps_rows=has_older_rows),

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any
 
 from comity.libraries.sql_tracing.dbt_manifest import list_direct_inputs
-from comity.node.client import InputSpec
+from comity.node.client import CodedReason, InputSpec
 from comity.node.client.relation_schemas import InputRelation
 from comity.node.client.stored_data_schemas import BLOCKING_GAPS, Relation
 from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS
@@ -29,7 +29,7 @@ from comity.steps.dbt.named_tables import NamedTables
 from comity.steps.dbt.plan import DbtPlan
 from comity.steps.dbt.record_comparison import Comparison, compare_with_record
 from comity.steps.dbt.relation_content import hash_model_table
-from comity.steps.dbt.relation_rules import describe_other_relation
+from comity.steps.dbt.relation_rules import describe_changed_table, describe_other_relation
 from comity.steps.dbt.relations import (
     identify_relation,
     is_reachable,
@@ -77,6 +77,7 @@ class InputVersions:
             if parent in self._plan.relations.hook_targets and self._logs.is_unread_by_model(model, parent):
                 continue
             self._require_latest_build(parent, relation, is_exported=is_exported)
+            self._require_recorded_partitions(model.adapter, parent)
             for recorded in self._plan.inputs.get(parent, ()):
                 if not recorded.is_elsewhere(
                     resolve_attached_relation(model.adapter, relation, recorded.relation)
@@ -124,6 +125,23 @@ class InputVersions:
                 fix = f"Materialize its partition {partition} again."
             problem = f"{asset}, or a table behind it, has been built {how} since its record."
             raise build_unwritable_error("content_changed", problem, fix)
+
+    def _require_recorded_partitions(self, adapter: Any, parent: str) -> None:
+        """Refuse a parent if it is, or shows, a partitioned table that has changed since its last recorded build."""
+        records = self._plan.inputs.get(parent)
+        if not records or self._plan.is_preview:
+            return
+        for table in records[0].hashed_tables:
+            node = self._manifest.nodes.get(self._ids.get(table.asset, ""))
+            if node is None or node.unique_id in self._plan.models:
+                continue
+            relation = identify_relation(adapter, node)
+            if not relation.is_same(table.build.relation):
+                continue
+            if self._hash_table(adapter, node, relation) not in ("", table.build.table_digest):
+                raise UnwritableError(
+                    CodedReason("content_changed", message=describe_changed_table(table.asset))
+                )
 
     def require_unaltered_parents(self, model: DbtModel) -> None:
         """Raise `UnwritableError` if a hook in this step has changed a table that a model reads, even through views."""

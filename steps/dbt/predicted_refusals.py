@@ -228,6 +228,8 @@ class RefusalPredictor:
     def check_export_views(self, model: DbtModel) -> CodedReason | None:
         """Drop the enforced export views that expose a built model's rows, and return the model's predicted refusal."""
         permitted = self._plan.predicted.get(model.id)
+        with suppress(Exception):
+            self._exposed.load_stored_parents(model.adapter)
         if permitted is None or not self._exposed.is_shown(model):
             return None
         undeclared = list[ColumnAnnotationSpec]()

@@ -80,6 +80,13 @@ def remove_model_version(model: str) -> str:
     return ".".join(model.split(".")[:3])
 
 
+def describe_changed_table(asset: str) -> str:
+    return (
+        f"{asset} has changed since its last recorded build, so it may lack a mask or a filter. Materialize it again,"
+        " with --full-refresh if it is incremental."
+    )
+
+
 def describe_other_relation(recorded: InputRelation, relation: Relation) -> str:
     """State that an input's latest version isn't in the relation that a step reads."""
     built = recorded.relation.describe(relation) if recorded.relation else "another relation"

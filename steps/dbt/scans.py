@@ -19,7 +19,7 @@ from comity.protocol.bodies.engine_media_types import (
 from comity.steps.dbt.built_relation import BuiltRelation
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.plan import ModelResult
-from comity.steps.dbt.relation_content import measure_relation
+from comity.steps.dbt.relation_content import hash_model_table, measure_relation
 from comity.steps.dbt.relation_rules import describe_build
 from comity.steps.dbt.self_test import HASH, SEARCH, SelfTest
 from comity.steps.dbt.stored_views import digest_view_definition
@@ -94,6 +94,14 @@ def measure_model(
     if model.materialized.endswith("view") and (is_restricted or needs_pii_scan(permitted)):
         parameters += VIEW_SUFFIX
     return replace(content, media_type=content.media_type + parameters)
+
+
+def add_table_digest(model: DbtModel, result: ModelResult) -> ModelResult:
+    """Report the digest of the whole table along with one of its partitions, if hashing it costs no money."""
+    if result.build is None or model.is_metered or getattr(model.get_relation(), "type", "") == "view":
+        return result
+    content = hash_model_table(model)
+    return replace(result, build=replace(result.build, table_digest=content.digest if content else ""))
 
 
 def describe_content(

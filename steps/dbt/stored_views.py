@@ -5,11 +5,12 @@ from __future__ import annotations
 import hashlib
 import re
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 from comity.libraries.sql_tracing.columns import SqlSources
 from comity.libraries.sql_tracing.sources import trace_column_sources
 from comity.steps.dbt.model import DbtModel
+from comity.steps.dbt.relations import build_name_pattern
 from comity.steps.engines.engine_base import EngineFailedError
 
 _CREATE_VIEW: Final = re.compile(r'CREATE VIEW (?:"[^"]*"|[^"])*? AS ')
@@ -31,6 +32,18 @@ def read_view_definition(view: DbtModel) -> str:
         for (definition,) in engine.run(query):
             return str(definition or "")
     return ""
+
+
+def list_mentioned_models(view: DbtModel, manifest: Any) -> set[str]:
+    """Return the other models whose names occur in a view's stored definition."""
+    with view.read_committed_state():
+        definition = read_view_definition(view).casefold()
+    mentioned = set[str]()
+    for key, node in manifest.nodes.items():
+        name = node.alias.casefold()
+        if node.is_refable and name in definition and build_name_pattern(name).search(definition):
+            mentioned.add(key)
+    return mentioned - {view.id}
 
 
 def digest_view_definition(model: DbtModel) -> str:

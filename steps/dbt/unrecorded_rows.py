@@ -15,10 +15,12 @@ from comity.libraries.sql_tracing.dbt_support import STANDARD_MATERIALIZATIONS, 
 from comity.node.client import CodedReason, ColumnAnnotationSpec, PermittedOutput
 from comity.node.client.problems import format_truncated_list
 from comity.node.client.relation_schemas import UnrecordedBuilds
+from comity.protocol.bodies.engine_media_types import CHANGED_ROWS_SUFFIX
 from comity.protocol.decision_inputs.column_classes import PERSONAL
 from comity.steps.dbt.built_relation import open_relation
 from comity.steps.dbt.lost_classes import UndeclaredSourcesError
 from comity.steps.dbt.model import DbtModel
+from comity.steps.dbt.plan import ModelResult
 from comity.steps.dbt.record_comparison import compare_with_record
 from comity.steps.dbt.relation_content import hash_model_table
 from comity.steps.dbt.unrecorded_classes import find_missing_classes, format_column_classes
@@ -50,8 +52,12 @@ def check_unrecorded_rows(
     manifest: Any,
     *,
     is_waived: bool,
+    earlier: ModelResult | None,
 ) -> None:
     """Account for the rows that a build may keep, although no record describes them.
+
+    Args:
+        earlier: The model's result in an earlier command of the same step.
 
     Raises:
         `UndeclaredSourcesError`: if the permit lacks a class of those rows.
@@ -63,7 +69,7 @@ def check_unrecorded_rows(
     if comparison == "same":
         untraced.with_governed_rows.add(model.id)
         return
-    if comparison == "changed" and _is_left_by_failed_build(model, builds):
+    if comparison == "changed" and _is_left_by_governed_build(model, builds, earlier):
         untraced.with_governed_rows.add(model.id)
     # A killed build may explain the change, but an ungoverned one may have run before or after it.
     elif comparison == "changed" and not (builds.is_known and is_waived):
@@ -90,8 +96,14 @@ def check_unrecorded_rows(
     _require_classes(model, permitted, builds, copies)
 
 
-def _is_left_by_failed_build(model: DbtModel, builds: UnrecordedBuilds) -> bool:
-    digests = {build.left_digest for build in builds.untraced if build.left_digest}
+def _is_left_by_governed_build(
+    model: DbtModel, builds: UnrecordedBuilds, earlier: ModelResult | None
+) -> bool:
+    """Check whether a table is as a failed build or an earlier command left it, which began with governed rows."""
+    digests = {build.left_digest for build in builds.untraced}
+    if earlier is not None and earlier.build is not None and CHANGED_ROWS_SUFFIX not in earlier.media_type:
+        digests.add(earlier.build.table_digest or earlier.digest)
+    digests.discard("")
     content = hash_model_table(model) if digests else None
     return content is not None and content.digest in digests
 

@@ -15,12 +15,11 @@ from comity.attestation.evaluation.inherited_classes import get_column_labels
 from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import InputSpec, StepRequest
 from comity.node.core.core import CoalitionCore
-from comity.node.derived_state.applied_lists import LISTLESS_OBLIGATIONS
 from comity.node.derived_state.assets import format_local_asset_name, require_governance, resolve_asset_id
 from comity.node.derived_state.record_gaps import find_record_gaps
+from comity.node.derived_state.table_digests import is_masked_or_filtered
 from comity.node.derived_state.whole_tables import PartitionWrite, is_dbt_build, list_partition_writes
 from comity.protocol.decision_inputs.column_classes import PLAIN
-from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS
 from comity.protocol.serialization.identifiers import PRODUCTION
 
 
@@ -33,7 +32,8 @@ def require_recorded_partitions(core: CoalitionCore, request: StepRequest) -> No
     for name, materialized in request.materialized.items():
         asset = resolve_asset_id(core, name)
         writes = list_partition_writes(core, asset, PRODUCTION)
-        if not writes or writes[-1].row.member != core.identity.member or not _is_restricted(writes[-1]):
+        last = writes[-1] if writes else None
+        if last is None or last.row.member != core.identity.member or not is_masked_or_filtered(last.state):
             continue
         latest = {write.body.partition: write for write in writes}
         unrecorded = set(materialized)
@@ -51,11 +51,6 @@ def require_recorded_partitions(core: CoalitionCore, request: StepRequest) -> No
                 " partition's rows, wipe its materializations in Dagster."
             )
             raise RequestRefusedError("input_without_lineage", message, 409, hint)
-
-
-def _is_restricted(write: PartitionWrite) -> bool:
-    restrictions = write.state.restrictions if write.state else ()
-    return any(each.code in (*LIST_FILTERS, *LISTLESS_OBLIGATIONS) for each in restrictions)
 
 
 def add_classified_partitions(core: CoalitionCore, request: StepRequest) -> StepRequest:

@@ -53,6 +53,7 @@ def remember_build(core: CoalitionCore, home: NodeDirectory, version_id: bytes, 
                 other_relations=[],
                 hook_digests=[],
                 definition=build.definition if is_measured else "",
+                table_digest=build.table_digest if is_measured else "",
             )
             replaced = _find_rows(state, realm, relation)
             row = RelationRow(
@@ -130,6 +131,8 @@ def _recover_relations(core: CoalitionCore, home: NodeDirectory, realm: str) -> 
 
 def _encode_protected_write(row: RelationRow) -> bytes:
     write = _decode_write(row)
+    # The digest changes with every build, and would add a line each time.
+    write = replace(write, build=replace(write.build, table_digest=""))
     return msgspec.json.encode(write) + b"\n" if write.build.protections else b""
 
 

@@ -10,6 +10,8 @@ from dagster_dbt.dbt_manifest import read_manifest_path
 from dagster_duckdb_pandas import DuckDBPandasIOManager
 
 import comity
+from comity.node.client.lease_schemas import LeaseRequest
+from comity.node.client.stored_data_schemas import PartitionName
 from dbt_processes import DBT, run_dbt
 from dbt_shop import select
 from study_coalitions import build_policy_toml
@@ -27,19 +29,26 @@ def write_daily(shop, segment, source="customers", kind="incremental"):
     shop.write(daily=f"{{{{ config(materialized='{kind}') }}}} {query}")
 
 
-def materialize(shop, name, partition=None, partitioned="daily", days=("mon",), more=(), instance=None):
+def materialize(
+    shop, name, partition=None, partitioned="daily", days=("mon",), more=(), instance=None, *, commands=1
+):
     """Build some assets under Dagster, and return whether that succeeded."""
     run_dbt([DBT, "parse", "--quiet"], shop.folder).check_returncode()
     read_manifest_path.cache_clear()
     manifest = shop.folder / "target/manifest.json"
 
+    def run_commands(context, dbt):
+        for _ in range(commands - 1):
+            dbt.cli(["run"], context=context, raise_on_error=False).wait()
+        yield from dbt.cli(["build"], context=context).stream()
+
     @dbt_assets(manifest=manifest, select=partitioned, partitions_def=dg.StaticPartitionsDefinition(days))
     def by_day(context: dg.AssetExecutionContext, dbt: DbtCliResource):
-        yield from dbt.cli(["build"], context=context).stream()
+        yield from run_commands(context, dbt)
 
     @dbt_assets(manifest=manifest, exclude=partitioned)
     def others(context: dg.AssetExecutionContext, dbt: DbtCliResource):
-        yield from dbt.cli(["build"], context=context).stream()
+        yield from run_commands(context, dbt)
 
     resource = DbtCliResource(project_dir=shop.folder, dbt_executable=DBT)
     manager = DuckDBPandasIOManager(database=str(shop.folder / "shop.duckdb"), schema="main")
@@ -208,6 +217,92 @@ def test_mask_that_an_earlier_partition_lacks_stops_a_partitioned_export(filtere
     assert build("daily", "tue")
     assert not build("feed", "tue")
     assert not has_feed(filtered)
+
+
+def run_plain_dbt(shop, selection):
+    (shop.folder / "macros/require_comity.sql").write_text("{% macro require_comity() %}{% endmacro %}")
+    run_dbt([DBT, "run", "--select", selection], shop.folder).check_returncode()
+
+
+@pytest.mark.parametrize(
+    ("source", "steps"),
+    [("daily", ["feed"]), ("shown", ["feed"]), ("daily", ["daily", "feed"]), ("daily", ["daily feed"])],
+)
+def test_export_cannot_read_the_rows_that_plain_dbt_added_to_a_partitioned_table(filtered, source, steps):
+    build = partial(materialize, filtered, partitioned="daily+", days=["mon", "tue"])
+    filtered.write(shown=select("daily", materialized="view"), feed=select(source, materialized="table"))
+    opt_out(filtered)
+    assert build("daily shown", "tue")
+    assert build("daily shown feed", "mon")
+    run_plain_dbt(filtered, "filtered daily")
+    filtered.dbt("build", "--select", "filtered").expect(0)
+
+    assert [build(step, "mon") for step in steps] == [step == "daily" for step in steps]
+    assert filtered.query("select distinct id from feed") == [(2,), (3,)]
+
+    filtered.dbt("build", "--select", "daily", "--full-refresh").expect(0)
+    assert build("daily shown feed", "mon")
+    assert filtered.query("select distinct id from feed") == [(2,), (3,)]
+
+
+def test_python_step_cannot_read_a_partitioned_table_that_plain_dbt_has_replaced(filtered):
+    days = ["mon", "tue"]
+
+    def build(name, day):
+        @dg.asset(deps=["daily"], partitions_def=dg.StaticPartitionsDefinition(days))
+        def summary() -> None:
+            pass
+
+        return materialize(filtered, name, day, partitioned="daily+", days=days, more=[summary])
+
+    write_daily(filtered, "region", "filtered", kind="table")
+    opt_out(filtered)
+    assert build("daily", "mon")
+    assert build("summary", "mon")
+
+    run_plain_dbt(filtered, "filtered daily")
+
+    assert not build("summary", "mon")
+
+
+def test_only_the_partitions_of_a_hashed_table_wait_for_each_other(filtered):
+    filtered.write(raw=select("customers", materialized="table"))
+    assert materialize(filtered, "daily raw", "mon", partitioned="daily raw")
+
+    for name, expected in (("daily", "waiting"), ("raw", "held")):
+        requests = [
+            LeaseRequest((name + day) * 4, day, "step", [PartitionName(name, day)]) for day in ("mon", "tue")
+        ]
+        assert [filtered.node.bridge.request_lease(each).status for each in requests] == ["held", expected]
+
+
+@pytest.mark.parametrize("day", [None, "mon"])
+@pytest.mark.parametrize("has_plain_rows", [False, True])
+def test_step_may_build_an_incremental_model_twice(filtered, day, has_plain_rows):
+    build = partial(materialize, filtered, partitioned="daily+" if day else "raw")
+    filtered.write(raw=select("customers", materialized="table"))
+    opt_out(filtered)
+    assert build("daily", day)
+    if has_plain_rows:
+        run_plain_dbt(filtered, "filtered daily")
+        filtered.dbt("build", "--select", "filtered").expect(0)
+
+    assert build("daily", day, commands=2)
+
+    assert build("feed", day) != has_plain_rows
+
+
+def test_step_may_repeat_a_build_that_failed_after_its_commit(filtered):
+    build = partial(materialize, filtered, partitioned="daily+")
+    assert build("daily", "mon")
+    model = filtered.folder / "models/daily.sql"
+    hook = "select {{ 'missing' if flags.WHICH == 'run' else 1 }}"
+    model.write_text(f"{{{{ config(post_hook=after_commit({hook!r})) }}}}{model.read_text()}")
+
+    assert build("daily", "mon", commands=2)
+
+    assert build("feed", "mon")
+    assert filtered.query("select count(*) from feed") == [(9,)]
 
 
 class Visits:

@@ -457,3 +457,87 @@ def test_view_whose_test_failed_is_unblocked_by_a_build_after_its_source_is_corr
     crm.dbt("build", "--select", "staged").expect(0)
 
     crm.dbt("run", "--select", "mart").expect(0)
+
+
+def write_view(shop, name, parent, failure=""):
+    shop.write(**{name: failure + select(parent, materialized="view")})
+
+
+@pytest.fixture
+def two_tables(crm):
+    write_members(crm)
+    crm.write(successor=f"select id, plan from {PEOPLE}")
+    write_view(crm, "staged", "members")
+    write_view(crm, "feed", "staged")
+    return crm
+
+
+def expose_last_names(shop):
+    shop.write(successor=f"select id, last_name as plan from {PEOPLE}")
+    return shop.dbt("run", "--select", "successor")
+
+
+@pytest.mark.parametrize(
+    ("runner", "failure", "name", "parent"),
+    [("command", AFTER_COMMIT, "feed", "staged"), ("dagster", UNSEEN_COMMIT, "staged", "members")],
+)
+def test_export_view_is_dropped_only_if_a_failed_build_has_changed_a_query(
+    two_tables, runner, failure, name, parent
+):
+    shop = two_tables
+    shop.dbt("run").expect(0)
+    write_view(shop, name, parent, failure)
+    assert not build(shop, runner, name)
+    assert "feed" in list_views(shop)
+
+    write_view(shop, name, "successor", failure)
+    assert not build(shop, runner, name)
+
+    assert "feed" not in list_views(shop)
+    write_view(shop, name, parent)
+    shop.dbt("run", "--select", "+feed").expect(0)
+    shop.dbt("run", "--select", "successor").expect(0)
+    assert "feed" in list_views(shop)
+
+
+def test_export_view_is_dropped_if_its_first_build_stores_it_and_fails(two_tables):
+    shop = two_tables
+    shop.dbt("run", "--exclude", "feed").expect(0)
+    shop.query("create view feed as select 1 as id")
+    shop.write(feed=f"{VIEW} select missing from {{{{ ref('staged') }}}}")
+    shop.dbt("run", "--select", "feed").expect(1)
+    assert shop.query("from feed") == [(1,)]
+    write_view(shop, "feed", "staged", AFTER_COMMIT)
+
+    shop.dbt("run", "--select", "feed").expect(1)
+
+    assert "feed" not in list_views(shop)
+
+
+@pytest.mark.parametrize("is_recorded", [False, True])
+def test_next_command_drops_an_export_view_whose_build_was_killed(two_tables, is_recorded):
+    shop = two_tables
+    shop.dbt("run", *(() if is_recorded else ("--exclude", "feed"))).expect(0)
+    write_view(shop, "feed", "successor", AFTER_COMMIT)
+    shop.dbt("run", "--select", "feed").expect(1)
+    # A killed process would have left the view.
+    shop.query("create view feed as from successor")
+    write_view(shop, "feed", "staged")
+    shop.harness.restart(shop.node)
+
+    expose_last_names(shop).expect(0)
+
+    assert "feed" not in list_views(shop)
+
+
+def test_table_is_refused_if_an_export_shows_it_through_a_query_from_audit_mode(two_tables):
+    shop = two_tables
+    shop.dbt("run").expect(0)
+    shop.node.comity("audit-mode", "start", "staged")
+    write_view(shop, "staged", "successor")
+    shop.dbt("run", "--select", "staged").expect(0)
+    write_view(shop, "staged", "members")
+
+    expose_last_names(shop).expect(1)
+
+    assert shop.query("select distinct plan from feed") == [("annual",)]
