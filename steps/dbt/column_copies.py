@@ -81,6 +81,16 @@ def find_node_table(adapter: Any, node: Any) -> str:
     return ""
 
 
+def list_node_columns(engine: Engine, table: str) -> list[str]:
+    """Return the columns of a table from `find_node_table`. A source whose files don't exist has none."""
+    try:
+        return list(engine.get_column_types(table))
+    except Exception as exc:
+        if "No files found that match the pattern" not in str(exc):
+            raise
+        return []
+
+
 def _fetch_values(
     engine: Engine, rows: str, name: str, *, with_words: bool = False, may_truncate: bool = False
 ) -> Any:

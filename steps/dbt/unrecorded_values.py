@@ -24,6 +24,7 @@ from comity.steps.dbt.column_copies import (
     has_key,
     hide_values,
     list_declared_keys,
+    list_node_columns,
     list_unclassified_columns,
     open_column,
 )
@@ -37,7 +38,6 @@ if TYPE_CHECKING:
 
 CACHED_ROWS_MAX: Final = 20_000_000
 """The number of values at which the fetched columns are released. Each takes up to 24 bytes."""
-_MISSING_FILE: Final = "No files found that match the pattern"
 """How DuckDB reports that a source's file doesn't exist. Its exception is the same as for a failed read."""
 
 
@@ -217,12 +217,8 @@ class UnrecordedValues:
 def _describe_table(model: DbtModel, node: Any) -> _Table:
     if not (table := find_node_table(model.adapter, node)):
         return _Table()
-    try:
-        return _Table(table, list(model.engine.get_column_types(table)))
-    except Exception as exc:
-        if _MISSING_FILE not in str(exc):
-            raise
-        return _Table()
+    columns = list_node_columns(model.engine, table)
+    return _Table(table, columns) if columns else _Table()
 
 
 def _follow_sources(lineages: list[dict[str, list[str]]], start: set[str]) -> set[str]:

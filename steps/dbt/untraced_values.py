@@ -24,6 +24,7 @@ from comity.steps.dbt.column_copies import (
     has_key,
     hide_values,
     list_declared_keys,
+    list_node_columns,
     list_unclassified_columns,
     open_column,
 )
@@ -300,7 +301,7 @@ class UntracedValues:
             own_keys = (keys if own_keys is None else own_keys) | list_declared_keys(self._manifest, key)
             renamed = {new for old, new in untraced.renamed.get(key, ()) if has_key(old, own_keys)}
             elsewhere = self._source_classes.find_keys(key, model.id)
-            for name in model.engine.get_column_types(table):
+            for name in list_node_columns(model.engine, table):
                 is_personal = has_key(name, own_keys)
                 if key in readable and has_key(name, elsewhere):
                     yield open_column(

@@ -402,6 +402,23 @@ def test_incremental_model_with_listed_columns_keeps_building_with_a_copy(shop):
         shop.dbt("run").expect(0)
 
 
+def test_source_without_files_does_not_prevent_the_comparison(shop):
+    start(shop, "sent")
+    source = {
+        "name": "a_files",
+        "meta": {"external_location": "gone/{name}.csv"},
+        "tables": [{"name": "leads"}],
+    }
+    (shop.folder / "models/files.yml").write_text(json.dumps({"sources": [source]}))
+    shop.write(staged="select * from {{ source('crm', 'people') }}", sent=select("clean"))
+    write_python(shop, "clean", "id, plan")
+    write_python(shop, "copied", "id, last_name as plan")
+
+    shop.dbt("run").expect(0, sent="success")
+
+    assert "personal_kept" in export_table(shop, "copied", status=1)[0]
+
+
 def test_column_that_cannot_be_compared_is_personal(shop):
     start(shop, "sent")
     shop.query("create view raw.members as select id, last_name::int as last_name from raw.people")
