@@ -27,7 +27,17 @@ def test_reports_what_comity_changed_and_ignores_random_columns(tmp_path):
         "select {{ 'missing' if env_var('COMITY_GOVERNED', '') else 1 }}"
     )
 
-    options = ["--work", tmp_path / "work", "--export", "repeat_buyers=id,region", "--json"]
+    (project / "models/placed.sql").write_text("{{ config(schema='marts') }} select 1 as id, 2 as other")
+
+    options = [
+        "--work",
+        tmp_path / "work",
+        "--export",
+        "repeat_buyers=id,region",
+        "--export",
+        "placed=id",
+        "--json",
+    ]
     options += ["--model", "renamed", "--selection=--select renamed"]
     result = subprocess.run(
         [ROOT / "scripts/compare-dbt", project, *options, "--personal-sql", "select region from customers"],
@@ -54,6 +64,7 @@ def test_reports_what_comity_changed_and_ignores_random_columns(tmp_path):
     assert export["build-2"]["columns"] == ["id", "region"]
     assert export["build-2"]["personal_values"] == 2
     assert export["all-columns"]["status"] != "success"
+    assert report["exports"]["placed"]["build-2"]["columns"] == ["id"]
     assert not (project / "shop.duckdb").exists()
 
 
