@@ -92,6 +92,14 @@ def is_in_same_table(version: CoalitionVersion, others: Collection[CoalitionVers
     return len({row.relation for row in rows if row}) == 1
 
 
+def select_partitions_in_table(core: CoalitionCore, version: Version, partitions: Iterable[str]) -> list[str]:
+    """Return those of an asset's partitions that dbt last built into the same relation as a version's partition."""
+    own = _find_relation_row(core, version)
+    rows = core.coalitions.node_state.find_all(VersionRelationRow, version.header.realm, version.body.asset)
+    shared = {row.partition for row in rows if own and row.relation == own.relation}
+    return sorted(shared.intersection(partitions))
+
+
 def list_step_moments(core: CoalitionCore, version: Version) -> list[Moment]:
     """Return when a version was recorded and, unless its intent has been pruned, when its step began."""
     records = list_records_across_coalitions(core, version)

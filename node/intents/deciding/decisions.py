@@ -93,6 +93,7 @@ from comity.node.intents.drafting.filter_lists import (
 from comity.node.intents.drafting.other_partitions import (
     add_classified_partitions,
     require_recorded_partitions,
+    update_replaced_partitions,
 )
 from comity.protocol.bodies.execution import Intent, MaterializationRecord
 from comity.protocol.bodies.outcome import Obligation
@@ -117,7 +118,8 @@ def submit_step(core: CoalitionCore, request: StepRequest, defaults: StepDefault
         asset = resolve_asset_id(core, request.outputs[0].asset)
         request = replace(request, route=find_covering_route(core, asset, request.route))
     list_reads = find_filter_list_reads(core, request)
-    request = add_filter_list_inputs(core, add_classified_partitions(core, request))
+    request = add_classified_partitions(core, update_replaced_partitions(core, request))
+    request = add_filter_list_inputs(core, request)
     if not is_step_in_audit_mode(core, request):
         require_recorded_partitions(core, request)
         if request.imported_lists is not None:

@@ -1,7 +1,8 @@
 """Accounts for the partitions of a source that a dbt step can read, although its request doesn't list them.
 
 A model's SQL can read every row of a source, whichever partitions Dagster maps to it. Citing them all would make each
-record grow with the table, so one partition represents all those that have the same classes and owners.
+record grow with the table, so one partition represents all those that have the same classes and owners. If a
+dbt build has replaced the whole table, its partition also represents those that were built before it.
 """
 
 from __future__ import annotations
@@ -16,10 +17,18 @@ from comity.node.client.problems import RequestRefusedError
 from comity.node.client.step_schemas import InputSpec, StepRequest
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import format_local_asset_name, require_governance, resolve_asset_id
-from comity.node.derived_state.record_gaps import find_record_gaps
+from comity.node.derived_state.record_gaps import find_record_gaps, is_known_view
 from comity.node.derived_state.table_digests import is_masked_or_filtered
-from comity.node.derived_state.whole_tables import PartitionWrite, is_dbt_build, list_partition_writes
+from comity.node.derived_state.versions import is_adopted, list_records_across_coalitions
+from comity.node.derived_state.whole_tables import (
+    PartitionWrite,
+    is_dbt_build,
+    list_partition_writes,
+    select_partitions_in_table,
+)
+from comity.node.intents.drafting.credentials_and_tickets import predict_environment
 from comity.protocol.decision_inputs.column_classes import PLAIN
+from comity.protocol.decision_inputs.masked_columns import OLDER_ROWS_SUFFIX
 from comity.protocol.serialization.identifiers import PRODUCTION
 
 
@@ -51,6 +60,51 @@ def require_recorded_partitions(core: CoalitionCore, request: StepRequest) -> No
                 " partition's rows, wipe its materializations in Dagster."
             )
             raise RequestRefusedError("input_without_lineage", message, 409, hint)
+
+
+def update_replaced_partitions(core: CoalitionCore, request: StepRequest) -> StepRequest:
+    """Return a copy of a dbt step's request that cites the builds that have replaced the rows of its inputs."""
+    partitioned = {entry.asset for entry in request.inputs if entry.partition}
+    if not partitioned or not all(output.is_dbt_model for output in request.outputs):
+        return request
+    realm = predict_environment(core, request.credential, request.ticket)
+    # A step that has chosen earlier versions reads the table of another target.
+    partitioned.difference_update(entry.asset for entry in request.inputs if entry.generation)
+    partitioned.difference_update(output.asset for output in request.outputs)
+    successors = {
+        name: _map_replaced_partitions(core, resolve_asset_id(core, name), realm) for name in partitioned
+    }
+    inputs: dict[tuple[str, str], InputSpec] = {}
+    for entry in request.inputs:
+        if successor := successors.get(entry.asset, {}).get(entry.partition):
+            inputs.setdefault((entry.asset, successor), InputSpec(entry.asset, successor))
+        else:
+            inputs[entry.asset, entry.partition] = entry
+    return replace(request, inputs=list(inputs.values()))
+
+
+def _map_replaced_partitions(core: CoalitionCore, asset: str, realm: str) -> dict[str, str]:
+    """Map each partition whose rows dbt has discarded to the partition of the build that last replaced the table."""
+    writes = list_partition_writes(core, asset, realm)
+    last = next((write for write in reversed(writes) if _may_replace_table(write)), None)
+    if last is None or not is_dbt_build(*(version := last.load())) or is_known_view(*version):
+        return {}
+    # The step that replaced the table may have built several partitions, in several coalitions.
+    intents = {record.body.intent for _, record in list_records_across_coalitions(*version)}
+    start = next(index for index, write in enumerate(writes) if write.body.intent in intents)
+    current = {write.body.partition for write in writes[start:]}
+    replaced = {write.body.partition for write in writes[:start]} - current
+    return dict.fromkeys(select_partitions_in_table(*version, replaced), last.body.partition)
+
+
+def _may_replace_table(write: PartitionWrite) -> bool:
+    # Earlier releases gave partitions no media type.
+    media_type = write.body.content.media_type
+    return (
+        bool(media_type)
+        and not media_type.endswith(OLDER_ROWS_SUFFIX)
+        and not is_adopted(write.core, write.body)
+    )
 
 
 def add_classified_partitions(core: CoalitionCore, request: StepRequest) -> StepRequest:

@@ -166,6 +166,18 @@ def test_export_never_contains_rows_from_before_an_opt_out(study_harness, shared
     assert False in outcomes
 
 
+@pytest.mark.parametrize("shared", SHARED[:2])
+@pytest.mark.parametrize(("keeps_rows", "cited"), [(False, {"tue"}), (True, {"mon"})])
+def test_reader_cites_the_build_that_has_replaced_its_partition(study_harness, shared, keeps_rows, cited):
+    warehouse = create_warehouse(study_harness, shared)
+    warehouse.build("daily", ["tue"], keeps_rows=keeps_rows)
+
+    assert warehouse.export("mon")
+
+    lineage = warehouse.node.reader().get_lineage("feed", "mon")["actuations"]
+    assert {each["partition"] for each in lineage if each["asset"].endswith("/daily")} == cited
+
+
 def test_full_refresh_in_one_partition_clears_the_others(study_harness):
     warehouse = create_warehouse(study_harness)
     warehouse.opt_out()
