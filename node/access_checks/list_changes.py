@@ -125,7 +125,7 @@ class ListChanges:
             source = self._format_name(applied.table)
             return (
                 f"Materialize {source} and each asset between it and {name} again, in the same partitions, or add"
-                f" {add_filter}."
+                f" {add_filter}. An incremental dbt model among them needs `--full-refresh`."
             )
         source = self._format_name(applied.retained_by)
         model = self._find_model(applied.retained_by)

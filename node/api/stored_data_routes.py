@@ -45,7 +45,7 @@ from comity.node.derived_state.model_lineage import find_model_lineage, save_mod
 from comity.node.derived_state.record_gaps import list_overwritten_assets
 from comity.node.derived_state.relations import RelationIndex
 from comity.node.derived_state.replaced_versions import describe_latest_record
-from comity.node.derived_state.table_digests import iter_outputs_to_hash
+from comity.node.derived_state.table_digests import list_filtered_outputs
 from comity.node.derived_state.unrecorded_builds import (
     describe_unrecorded_builds,
     find_unrecorded_views,
@@ -150,10 +150,10 @@ async def find_relations(at: NodeContextParam, body: RelationsRequest) -> Respon
             await at.service.call(list_overwritten_assets, at.core, body.defined, realm)
         )
         response.unrecorded_views.update(await at.service.call(_find_abandoned_views, at, body, realm))
-    if body.with_outputs_to_hash:
+    if body.with_filtered_outputs:
         await at.authorize_request(intent := parse_hex_id(body.intent, "intent"))
-        for each in await at.service.call(list_step_permits, at.core, intent):
-            response.outputs_to_hash.extend(iter_outputs_to_hash(each.intent.body, each.permit.body))
+        permits = await at.service.call(list_step_permits, at.core, intent)
+        response.filtered_outputs.extend(list_filtered_outputs(permits))
     if body.retaining:
         _require_request_size(body.retaining)
         await at.authorize_request(intent := parse_hex_id(body.intent, "intent"))

@@ -38,8 +38,8 @@ class RelationsRequest:
     """The project's models, for `roles` in the response."""
     retaining: list[str] = field(default_factory=list[str])
     """The outputs of `intent` that may retain rows, for `unrecorded` in the response."""
-    with_outputs_to_hash: bool = False
-    """Whether to fill in `outputs_to_hash` for `intent`."""
+    with_filtered_outputs: bool = False
+    """Whether to fill in `filtered_outputs` for `intent`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -205,8 +205,8 @@ class RelationsResponse:
     """The requested inputs that have a record."""
     unrecorded_views: dict[str, list[Relation]] = field(default_factory=dict[str, list[Relation]])
     """For each `defined` asset, the views whose queries an earlier step may have replaced without a record."""
-    outputs_to_hash: list[str] = field(default_factory=list[str])
-    """The IDs of the partitioned outputs whose builds must report a `table_digest`."""
+    filtered_outputs: list[str] = field(default_factory=list[str])
+    """The IDs of the outputs whose rows are masked or filtered, there or upstream."""
     is_active_preview: bool = False
     """Whether the request is for a preview that has been started, and hasn't ended or expired."""
     roles: dict[str, ExportRole] = field(default_factory=dict[str, ExportRole])

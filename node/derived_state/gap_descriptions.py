@@ -49,7 +49,7 @@ def describe_view_gap(core: CoalitionCore, view: Version, source: str, change: G
 def _explain_unfinished_start(core: CoalitionCore, version: Version, label: str) -> tuple[str, str]:
     """Return the gap's message and advice."""
     if was_rewrite_blocked(core, version):
-        message = f"Comity stopped a later attempt to write {label}, so that attempt has no record."
+        message = f"A later attempt to write {label} was stopped, so it has no record."
         return message, f"Resolve the cause in that run's log, and materialize {label} again."
     message = f"A step started to write {label} after its latest record, and has recorded no result."
     return message, f"If that step is no longer running, materialize {label} again."

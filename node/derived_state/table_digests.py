@@ -7,7 +7,8 @@ plain dbt has written it.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Iterable
 from typing import Final
 
 from comity.attestation.evaluation.claims import list_permitted_groups
@@ -16,8 +17,8 @@ from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.applied_lists import LISTLESS_OBLIGATIONS
 from comity.node.derived_state.filter_lists import list_patterns_with_obligations
 from comity.node.derived_state.relations import find_version_relation
+from comity.node.derived_state.salting import PermittedIntent
 from comity.node.derived_state.whole_tables import NOW, find_last_writes
-from comity.protocol.bodies.execution import Intent, Permit
 from comity.protocol.decision_inputs.governance_state import GovernanceState
 from comity.protocol.decision_inputs.value_obligations import LIST_FILTERS
 
@@ -29,12 +30,22 @@ def is_masked_or_filtered(state: GovernanceState | None) -> bool:
     return state is not None and any(each.code in _MASKS_AND_FILTERS for each in state.restrictions)
 
 
-def iter_outputs_to_hash(intent: Intent, permit: Permit) -> Iterator[str]:
-    """Yield the IDs of the permitted assets that need a table digest."""
-    for permitted in list_permitted_groups(intent, permit.claims):
-        is_partitioned = any(item.partition for item in permitted.group.items)
-        if is_partitioned and is_masked_or_filtered(permitted.claim.state):
-            yield permitted.group.asset
+def list_filtered_outputs(permits: Iterable[PermittedIntent]) -> list[str]:
+    """Return the IDs of a step's outputs whose rows are masked or filtered, there or upstream."""
+    filtered: list[str] = []
+    children = defaultdict[str, set[str]](set)
+    for _, intent, permit in permits:
+        for permitted in list_permitted_groups(intent.body, permit.body.claims):
+            group = permitted.group
+            has_own = any(each.code in _MASKS_AND_FILTERS for each in permitted.claim.obligations)
+            if has_own or is_masked_or_filtered(permitted.claim.state):
+                filtered.append(group.asset)
+            for index in group.parents:
+                children[intent.body.classes[index].asset].add(group.asset)
+    # A claim's state doesn't include what the step's other outputs apply.
+    for asset in filtered:
+        filtered += children.pop(asset, ())
+    return sorted(set(filtered))
 
 
 def may_get_table_digest(core: CoalitionCore, asset: str, realm: str) -> bool:

@@ -75,8 +75,8 @@ from comity.steps.dbt.restricting import (
     uses_python_functions,
 )
 from comity.steps.dbt.scans import (
-    add_table_digest,
     describe_content,
+    hash_whole_table,
     measure_model,
     plan_scans,
     require_pii_scan,
@@ -122,6 +122,7 @@ class _ModelState:
     Attributes:
         backup: The table to which Comity moved existing rows that exceeded the permit.
         definition: The `digest` of the model's `StoredQuery`.
+        table_digest: As in `RelationBuild`.
         revision: As in `ModelResult`.
         has_started: Whether a batch has passed its checks, after which the model's restrictions can't change.
         outdated: The warning about classes that the model has only from outdated lineage.
@@ -133,6 +134,7 @@ class _ModelState:
     returned: ReturnedColumns | None = None
     backup: str = ""
     definition: str = ""
+    table_digest: str = ""
     warnings: list[str] = field(default_factory=list[str])
     failure_tables: list[str] = field(default_factory=list[str])
     has_checked_existing_rows: bool = False
@@ -287,8 +289,14 @@ class PermitEnforcer:
         """Let the next build tell the rows that this one has committed from those of an ungoverned run."""
         recorded = self._plan.relations.unrecorded[self._plan.names[key]].recorded
         with adapter.connection_named("comity"):
-            build = describe_failed_build(DbtModel(adapter, self._manifest.nodes[key], {}), recorded)
-        if build is not None and self._follow_up is not None:
+            model = DbtModel(adapter, self._manifest.nodes[key], {})
+            if (build := describe_failed_build(model, recorded)) is None:
+                return
+            try:
+                self._inputs.require_undisturbed_parents(model)
+            except UnwritableError:
+                return
+        if self._follow_up is not None:
             self._follow_up(FollowUpRequest(self._plan.revision, {}, untraced={key: build}))
 
     def on_refused_start(self, adapter: Any) -> None:
@@ -619,6 +627,7 @@ class PermitEnforcer:
         try:
             # The model's pre-hooks, or another thread's hooks, have run since the check before its build.
             self._inputs.require_unaltered_parents(model)
+            self._inputs.require_undisturbed_parents(model)
         except UnwritableError as exc:
             self._results.append_replaced_model(model.id)
             raise self._record_refusal(model, exc.cause, _UNRECORDED_NOTE) from exc
@@ -666,7 +675,8 @@ class PermitEnforcer:
         state = self._states[model.id]
         with_values = replace(permitted, values=self._plan.values)
         # The table contains all partitions, so its digest wouldn't match any single partition.
-        should_hash = not permitted.partition and model.id not in self._plan.without_digest
+        may_hash = model.id not in self._plan.without_digest
+        should_hash = may_hash and not permitted.partition
         scans = plan_scans(model, permitted, self._self_test)
         with model.read_committed_state():
             relation = open_relation(model, uses_python=uses_python_functions(model, permitted))
@@ -682,6 +692,12 @@ class PermitEnforcer:
                     is_restricted=bool(permitted.obligations or state.withheld.columns),
                     should_hash=should_hash and scans.can_hash,
                 )
+                if (
+                    may_hash
+                    and permitted.partition
+                    and permitted.asset in self._plan.relations.filtered_outputs
+                ):
+                    state.table_digest = hash_whole_table(model)
         if violation:
             outcome = quarantine_relation(model, with_values, state.withheld.query_columns)
             raise self._record_refusal(model, violation, outcome)
@@ -735,12 +751,9 @@ class PermitEnforcer:
         if has_older_rows and model.id in self._untraced.with_changed_rows:
             content = replace(content, media_type=content.media_type + CHANGED_ROWS_SUFFIX)
         definition = digest_definition(model, state.definition)
-        result = describe_content(model, content, permitted, state.withheld.columns, definition)
-        if (
-            permitted.asset in self._plan.relations.outputs_to_hash
-            and model.id not in self._plan.without_digest
-        ):
-            result = add_table_digest(model, result)
+        result = describe_content(
+            model, content, permitted, state.withheld.columns, definition, table_digest=state.table_digest
+        )
         self._append_result(
             replace(
                 self._untraced.mark_result(model, result, keeps_rows=has_older_rows),

@@ -19,10 +19,10 @@ from comity.protocol.bodies.engine_media_types import (
 from comity.steps.dbt.built_relation import BuiltRelation
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.plan import ModelResult
-from comity.steps.dbt.relation_content import hash_model_table, measure_relation
+from comity.steps.dbt.relation_content import measure_relation
 from comity.steps.dbt.relation_rules import describe_build
 from comity.steps.dbt.self_test import HASH, SEARCH, SelfTest
-from comity.steps.dbt.stored_views import digest_view_definition
+from comity.steps.dbt.stored_views import digest_view_definition, read_view_definition
 from comity.steps.enforcement.column_names import find_allowed_columns
 from comity.steps.enforcement.obligations import needs_pii_scan
 from comity.steps.engines.exports import has_text_to_scan, require_scan_support
@@ -96,12 +96,11 @@ def measure_model(
     return replace(content, media_type=content.media_type + parameters)
 
 
-def add_table_digest(model: DbtModel, result: ModelResult) -> ModelResult:
-    """Report the digest of the whole table along with one of its partitions, if hashing it costs no money."""
-    if result.build is None or model.is_metered or getattr(model.get_relation(), "type", "") == "view":
-        return result
-    content = hash_model_table(model)
-    return replace(result, build=replace(result.build, table_digest=content.digest if content else ""))
+def hash_whole_table(model: DbtModel) -> str:
+    """Hash all partitions in the current transaction. Return `""` for a view, or if the query would cost money."""
+    if model.is_metered or model.materialized == "view" or read_view_definition(model):
+        return ""
+    return measure_relation(model.engine, model.name, should_hash=True, can_load=model.is_local).digest
 
 
 def describe_content(
@@ -110,13 +109,15 @@ def describe_content(
     permitted: PermittedOutput,
     withheld: Collection[str] = (),
     definition: str = "",
+    *,
+    table_digest: str = "",
 ) -> ModelResult:
-    """Report a checked model's content and location. `definition` is as in `RelationBuild`."""
+    """Report a checked model's content and location. `definition` and `table_digest` are as in `RelationBuild`."""
     build = describe_build(model.relation, model.id, permitted, [*content.columns, *withheld], definition)
     return replace(
         ModelResult.from_content(model.id, content),
         columns=list(find_allowed_columns(content.columns, permitted, model.engine.fold_case).values()),
         columns_withheld=sorted(withheld),
         dataset=model.dataset,
-        build=replace(build, view_definition=digest_view_definition(model)),
+        build=replace(build, view_definition=digest_view_definition(model), table_digest=table_digest),
     )

@@ -130,7 +130,7 @@ class StepPlan:
             defined=list(defined),
             with_gaps=True,
             retaining=sorted(retaining) if step.has_permit else [],
-            with_outputs_to_hash=step.has_permit and any(spec.partition for spec in step.request.outputs),
+            with_filtered_outputs=step.has_permit,
         )
         self._set_relations(fetch_step_relations(step, request), defined)
         self.plan = replace(
@@ -261,7 +261,7 @@ class StepPlan:
                 request.untraced or self.plan.models,
                 CodedReason("restriction_not_enforceable", message=str(error)),
             )
-        # The step's later commands, such as `dbt retry`, must recognize the rows that a failed build has left.
+        # The step's later commands must recognize the rows that a failed build has left.
         for name, build in builds.items():
             if build.left_digest and (unrecorded := self.plan.relations.unrecorded.get(name)):
                 unrecorded.untraced.append(build)

@@ -245,6 +245,18 @@ def test_export_cannot_read_the_rows_that_plain_dbt_added_to_a_partitioned_table
     assert filtered.query("select distinct id from feed") == [(2,), (3,)]
 
 
+@pytest.mark.parametrize(("replaced", "steps"), [("filtered", "daily feed"), ("filtered daily", "feed")])
+def test_tables_that_one_step_filters_and_copies_are_both_hashed(filtered, replaced, steps):
+    build = partial(materialize, filtered, partitioned="filtered+")
+    opt_out(filtered)
+    assert build("filtered daily", "mon")
+
+    run_plain_dbt(filtered, replaced)
+
+    assert not build(steps, "mon")
+    assert not has_feed(filtered)
+
+
 def test_python_step_cannot_read_a_partitioned_table_that_plain_dbt_has_replaced(filtered):
     days = ["mon", "tue"]
 

@@ -1,12 +1,18 @@
 """Tests exports of rows that reached a model, downstream of a filter or a mask, while nothing was enforced."""
 
+import json
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+
 import pandas as pd
+import psycopg2
 import pytest
 
 import comity
 from dbt_processes import DBT, run_dbt
 from dbt_shop import select
-from study_coalitions import build_policy_toml, prune_decisions
+from postgresql_server import run_postgresql
+from study_coalitions import build_policy_toml, prune_decisions, wait_until_truthy
 from warehouse_clinic import open_step
 
 pytestmark = pytest.mark.slow
@@ -187,3 +193,35 @@ def test_retained_rows_from_audit_mode_still_lack_a_mask_after_pruning(start):
     prune_decisions(shop.harness, shop.node)
 
     shop.dbt("build", "--select", "feed").expect(1)
+
+
+@pytest.mark.parametrize("selection", ["history", "staged history"])
+def test_model_gets_no_record_if_plain_dbt_writes_it_during_its_build(start, selection):
+    shop = start(FILTER)
+    model = shop.folder / "models/history.sql"
+    model.write_text(
+        "{{ config(post_hook=after_commit('select pg_advisory_xact_lock(1)')) }}" + model.read_text()
+    )
+    with run_postgresql("UTC") as url, ThreadPoolExecutor(1) as pool:
+        login = {"host": url.partition("host=")[2], "dbname": "postgres", "user": "comity"}
+        target = login | {"type": "postgres", "password": "-", "port": 5432, "schema": "public"}
+        (shop.folder / "profiles.yml").write_text(
+            json.dumps({"shop": {"target": "prod", "outputs": {"prod": target}}})
+        )
+        shop.dbt("build", "--select", "+feed").expect(0)
+        with closing(psycopg2.connect(**login)) as connection, connection.cursor() as cursor:
+            connection.autocommit = True
+
+            def is_hook_waiting():
+                cursor.execute("select 1 from pg_locks where locktype = 'advisory' and not granted")
+                return cursor.fetchone()
+
+            cursor.execute("select pg_advisory_lock(1)")
+            command = pool.submit(shop.dbt, "run", "--select", *selection.split())
+            wait_until_truthy(is_hook_waiting)
+            cursor.execute("delete from staged; insert into staged select * from customers")
+            cursor.execute("insert into history select id, region from staged")
+
+        command.result().expect(1, history="error")
+        shop.dbt("build", "--select", "+feed").expect(1, feed="error")
+        shop.dbt("build", "--select", "+feed", "--full-refresh").expect(0)
