@@ -22,7 +22,7 @@ from comity.node.node_dir.node_directory import NodeDirectory
 from comity.node.node_dir.subject_indexes import compare_indexes, count_index_entries
 from comity.protocol.bodies.execution import MaterializationRecord
 from comity.protocol.decision_inputs.extracts import get_extract_source
-from comity.protocol.decision_inputs.value_obligations import FIXED, WITHOUT_LISTED
+from comity.protocol.decision_inputs.value_obligations import FIXED, WITHOUT_FLAGGED, WITHOUT_LISTED
 
 
 class ListChanges:
@@ -102,7 +102,9 @@ class ListChanges:
                 f" again. Otherwise, materialize {old} again."
             )
         setting = self.format_setting(applied)
-        if applied.is_applied_flag:
+        # A later filter can't see a flag that was set after another table had retained the row.
+        is_retained_flag = applied.code == WITHOUT_FLAGGED and applied.retained_by not in ("", applied.table)
+        if applied.is_applied_flag or is_retained_flag:
             return (
                 f"Build {self._format_name(applied.retained_by)} from scratch in each run, or move {setting} from the"
                 f" entry of {self._format_name(applied.table)} to a later table that reads the current flags."

@@ -113,7 +113,9 @@ def explain_unadoptable_view(recorded: InputRelation, measured: ModelResult) -> 
         return "Only a build can check that its rules still hold."
     if not cites_sources and recorded.gaps:
         return "It may have been written since that record, or one of its sources has a newer version."
-    if measured.build is None or not recorded.view_definition:
+    if measured.build is None:
+        return "Comity can't read it. It may have been dropped along with a table behind it."
+    if not recorded.view_definition:
         return "Comity can't tell whether it still has the recorded query."
     has_columns = cites_sources or measured.columns == recorded.columns
     if measured.build.view_definition != recorded.view_definition or not has_columns:

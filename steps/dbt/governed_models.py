@@ -630,7 +630,10 @@ class PermitEnforcer:
             self._inputs.require_undisturbed_parents(model)
         except UnwritableError as exc:
             self._results.append_replaced_model(model.id)
-            raise self._record_refusal(model, exc.cause, _UNRECORDED_NOTE) from exc
+            notes = [_UNRECORDED_NOTE]
+            if with_values.export is not None:
+                notes.append(quarantine_relation(model, with_values, (), should_empty=True))
+            raise self._record_refusal(model, exc.cause, *notes) from exc
         self._report_build(model, content)
 
     def _check_exposing_views(

@@ -182,9 +182,7 @@ class InputVersions:
             content = hash_model_table(DbtModel(model.adapter, node, {})) if expected else None
             if expected and (content is None or content.digest != expected):
                 problem = f"{node.name} changed while this model was built, so its rows may lack a mask or a filter."
-                fix = (
-                    "Wait until plain dbt or any other writer has ended, and build both with --full-refresh."
-                )
+                fix = f"Once the other writer has ended, build with `--select +{model.node.name} --full-refresh`."
                 raise build_unwritable_error("content_changed", problem, fix)
 
     def list_recordable_views(self, adapter: Any, views: Iterable[str]) -> list[str]:

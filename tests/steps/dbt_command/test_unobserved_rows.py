@@ -2,7 +2,7 @@
 
 import json
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, contextmanager
 
 import pandas as pd
 import psycopg2
@@ -195,10 +195,10 @@ def test_retained_rows_from_audit_mode_still_lack_a_mask_after_pruning(start):
     shop.dbt("build", "--select", "feed").expect(1)
 
 
-@pytest.mark.parametrize("selection", ["history", "staged history"])
-def test_model_gets_no_record_if_plain_dbt_writes_it_during_its_build(start, selection):
-    shop = start(FILTER)
-    model = shop.folder / "models/history.sql"
+@contextmanager
+def disturb_build(shop, name, selection, change):
+    """Undo the filter and run `change` on PostgreSQL while a model waits in its hook, and yield once it has failed."""
+    model = shop.folder / f"models/{name}.sql"
     model.write_text(
         "{{ config(post_hook=after_commit('select pg_advisory_xact_lock(1)')) }}" + model.read_text()
     )
@@ -220,8 +220,29 @@ def test_model_gets_no_record_if_plain_dbt_writes_it_during_its_build(start, sel
             command = pool.submit(shop.dbt, "run", "--select", *selection.split())
             wait_until_truthy(is_hook_waiting)
             cursor.execute("delete from staged; insert into staged select * from customers")
-            cursor.execute("insert into history select id, region from staged")
+            cursor.execute(change)
+            cursor.execute("select pg_advisory_unlock(1)")
+            command.result().expect(1, **{name: "error"})
+            yield cursor
 
-        command.result().expect(1, history="error")
+
+@pytest.mark.parametrize("selection", ["history", "staged history"])
+def test_model_gets_no_record_if_plain_dbt_writes_it_during_its_build(start, selection):
+    shop = start(FILTER)
+
+    with disturb_build(shop, "history", selection, "insert into history select id, region from staged"):
         shop.dbt("build", "--select", "+feed").expect(1, feed="error")
+        shop.dbt("build", "--select", "+feed", "--full-refresh").expect(0)
+
+
+@pytest.mark.parametrize("kind", ["table", "view"])
+def test_export_shows_no_rows_if_plain_dbt_replaces_its_input_during_its_build(start, kind):
+    shop = start(FILTER, kind="view")
+    shop.write(feed=select("history", materialized=kind))
+
+    with disturb_build(shop, "feed", "feed", "select 1") as cursor:
+        cursor.execute("select to_regclass('feed')")
+        if cursor.fetchone() != (None,):
+            cursor.execute("select count(*) from feed")
+            assert cursor.fetchone() == (0,)
         shop.dbt("build", "--select", "+feed", "--full-refresh").expect(0)
