@@ -27,6 +27,7 @@ from comity.steps.dbt import error_hints
 from comity.steps.dbt.backups import list_backups, require_private_backups
 from comity.steps.dbt.built_relation import open_relation
 from comity.steps.dbt.changed_views import list_read_views, measure_changed_views
+from comity.steps.dbt.concurrent_writes import read_stamp
 from comity.steps.dbt.dbt_log import log_to_dbt
 from comity.steps.dbt.error_hints import BuiltColumns
 from comity.steps.dbt.existing_relation import (
@@ -61,6 +62,7 @@ from comity.steps.dbt.model_tracer import ModelTracer
 from comity.steps.dbt.plan import DbtPlan, ModelResult, ModelResultsFile
 from comity.steps.dbt.project_problems import find_project_problems
 from comity.steps.dbt.quarantine import quarantine_relation
+from comity.steps.dbt.relation_content import hash_model_table
 from comity.steps.dbt.relation_rules import RelationRules
 from comity.steps.dbt.relations import identify_relation
 from comity.steps.dbt.replaced_tables import watch_replacement
@@ -178,6 +180,8 @@ class PermitEnforcer:
         self._untraced = UntracedValues(plan)
         self._exposed = ExposedViews(plan, None, self._untraced, self._self_test, self._explain_outdated_view)
         self._unrecorded_views = UnrecordedViews(plan, None, self._exposed)
+        self._parents = set[str]()
+        """The nodes that the step's models read."""
         self._graph: Mapping[str, Any] = {}
         self._undeclared_exports = UndeclaredExports(plan)
         self._manifest: Any = None
@@ -207,6 +211,8 @@ class PermitEnforcer:
             self._plan, manifest, self._untraced, self._self_test, self._explain_outdated_view
         )
         self._unrecorded_views = UnrecordedViews(self._plan, manifest, self._exposed)
+        nodes = filter(None, map(manifest.nodes.get, self._plan.models))
+        self._parents = {parent for node in nodes for parent in node.depends_on_nodes}
         self._undeclared_exports = UndeclaredExports(self._plan, manifest)
         self._plan.stopped.update(find_project_problems(self._plan, manifest))
         for model, tables in find_failure_tables(manifest).items():
@@ -273,6 +279,9 @@ class PermitEnforcer:
         failed = self._attempted.difference(built)
         for key in sorted(failed & self._untraced.with_governed_rows):
             self._report_failed_build(adapter, key)
+        for key in sorted(failed & self._plan.models.keys()):
+            if self._plan.models[key].export is not None and self._states[key].has_started:
+                self._check_failed_export(adapter, key)
         for warning in self._unrecorded_views.drop_exports(adapter, except_models=built):
             log_to_dbt(warning)
         for warning in self._exposed.check_unrecorded_models(
@@ -284,6 +293,23 @@ class PermitEnforcer:
             log_to_dbt(warning)
         for warning in self._exposed.check_unbuilt_views(adapter, built):
             log_to_dbt(warning)
+
+    def _check_failed_export(self, adapter: Any, key: str) -> None:
+        """Remove the rows that a failed export may have stored from an input that another process has changed."""
+        with adapter.connection_named("comity"):
+            model = DbtModel(adapter, self._manifest.nodes[key], {})
+            try:
+                self._inputs.require_undisturbed_parents(model)
+            except UnwritableError as exc:
+                recorded = self._plan.view_records.get(self._plan.names.get(key, ""))
+                content = hash_model_table(model)
+                if content is None or not content.rows or (recorded and content.digest == recorded.digest):
+                    return
+                # dbt's cache doesn't show what a failed build has created.
+                adapter.cache.clear()
+                permitted = replace(self._plan.models[key], values=self._plan.values)
+                outcome = quarantine_relation(model, permitted, (), should_empty=True)
+                log_to_dbt(f"{permitted.asset}: {exc.cause.message} {outcome}")
 
     def _report_failed_build(self, adapter: Any, key: str) -> None:
         """Let the next build tell the rows that this one has committed from those of an ungoverned run."""
@@ -623,7 +649,12 @@ class PermitEnforcer:
             cause = describe_copies(copies)
             self._declare_built_columns(model, UndeclaredSourcesError(cause, annotate_copies(copies)))
             state.warnings.append(f"{with_values.asset}: {cause.message}")
+        # A stamp from before the hash can't cover rows that the hash doesn't.
+        stamp = read_stamp(model) if model.id in self._parents and not may_be_unreadable(model) else ""
         content = self._check_with_follow_ups(model)
+        self._inputs.concurrent_writes.remember(
+            model.id, model.relation, state.table_digest or content.digest, stamp
+        )
         try:
             # The model's pre-hooks, or another thread's hooks, have run since the check before its build.
             self._inputs.require_unaltered_parents(model)

@@ -10,7 +10,6 @@ import threading
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 from comity.libraries.sql_tracing.dbt_manifest import list_direct_inputs
@@ -25,9 +24,10 @@ from comity.steps.dbt.changed_views import (
     list_read_views,
     measure_changed_views,
 )
+from comity.steps.dbt.concurrent_writes import ConcurrentWrites
 from comity.steps.dbt.model import DbtModel
 from comity.steps.dbt.named_tables import NamedTables
-from comity.steps.dbt.plan import DbtPlan, ModelResultsFile
+from comity.steps.dbt.plan import DbtPlan
 from comity.steps.dbt.record_comparison import Comparison, compare_with_record
 from comity.steps.dbt.relation_content import hash_model_table
 from comity.steps.dbt.relation_rules import describe_changed_table, describe_other_relation
@@ -52,8 +52,7 @@ class InputVersions:
         self._lock = threading.Lock()
         self._earlier: dict[str, list[InputSpec]] | None = None
         self._digests: dict[str, str] = {}
-        self._filtered_digests: dict[str, str] = {}
-        """The digests that the masked or filtered inputs had before their readers were built, by unique ID."""
+        self.concurrent_writes = ConcurrentWrites(plan, manifest)
         self._comparisons: dict[str, Comparison] = {}
         self._tables = NamedTables(plan, manifest)
         self._logs = SharedLogs(manifest, self._tables)
@@ -145,7 +144,7 @@ class InputVersions:
                 raise UnwritableError(
                     CodedReason("content_changed", message=describe_changed_table(table.asset))
                 )
-            self._filtered_digests[node.unique_id] = table.build.table_digest
+            self.concurrent_writes.remember(node.unique_id, relation, table.build.table_digest)
 
     def require_unaltered_parents(self, model: DbtModel) -> None:
         """Raise `UnwritableError` if a hook in this step has changed a table that a model reads, even through views."""
@@ -160,30 +159,10 @@ class InputVersions:
         )
 
     def require_undisturbed_parents(self, model: DbtModel) -> None:
-        """Refuse a built model if another process has changed a masked or filtered table that it reads."""
-        filtered = self._plan.relations.filtered_outputs
-        # DuckDB admits one process, and other warehouses' internal tables have no hash.
-        if (
-            model.dialect != "postgres"
-            or self._plan.is_preview
-            or self._plan.models[model.id].asset not in filtered
-        ):
-            return
-        results = ModelResultsFile(Path(self._plan.results))
-        built = results.read_latest()
-        tables = set(model.parents).union(*map(self._list_view_sources, model.parents))
-        for key in sorted(tables.difference(results.read_hook_writes(), self._plan.relations.hook_targets)):
-            node = self._manifest.nodes.get(key)
-            if node is None or node.config.materialized in ("view", "ephemeral"):
-                continue
-            expected = self._filtered_digests.get(key, "")
-            if (result := built.get(key)) and result.build and self._plan.models[key].asset in filtered:
-                expected = result.build.table_digest or result.digest
-            content = hash_model_table(DbtModel(model.adapter, node, {})) if expected else None
-            if expected and (content is None or content.digest != expected):
-                problem = f"{node.name} changed while this model was built, so its rows may lack a mask or a filter."
-                fix = f"Once the other writer has ended, build with `--select +{model.node.name} --full-refresh`."
-                raise build_unwritable_error("content_changed", problem, fix)
+        """Raise `UnwritableError` if another process has changed a table that a built model reads."""
+        if self._manifest is not None:
+            tables = set(model.parents).union(*map(self._list_view_sources, model.parents))
+            self.concurrent_writes.require_unchanged(model, tables)
 
     def list_recordable_views(self, adapter: Any, views: Iterable[str]) -> list[str]:
         """Omit the views that a new record would misdescribe. `check_parents` refuses their readers."""
@@ -303,8 +282,8 @@ class InputVersions:
                 fix += " Another node's hook or Python code has written it. If that is intended, move the statement"
                 fix += f" into the `post_hook` of {node.name}."
             raise build_unwritable_error("content_changed", problem, fix)
-        if recorded.restrictions:
-            self._filtered_digests[parent] = recorded.digest
+        if self._digests.get(relation.key) == recorded.digest:
+            self.concurrent_writes.remember(parent, relation, recorded.digest)
 
     def _remember_earlier_versions(self, model: DbtModel, parent: str, relation: Relation) -> None:
         with self._lock:

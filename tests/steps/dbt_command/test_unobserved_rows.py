@@ -196,8 +196,8 @@ def test_retained_rows_from_audit_mode_still_lack_a_mask_after_pruning(start):
 
 
 @contextmanager
-def disturb_build(shop, name, selection, change):
-    """Undo the filter and run `change` on PostgreSQL while a model waits in its hook, and yield once it has failed."""
+def disturb_build(shop, name, selection, change, *, has_error=False):
+    """Add a row to `staged` and run `change` while a model waits in its hook, and yield once it has failed."""
     model = shop.folder / f"models/{name}.sql"
     model.write_text(
         "{{ config(post_hook=after_commit('select pg_advisory_xact_lock(1)')) }}" + model.read_text()
@@ -209,6 +209,8 @@ def disturb_build(shop, name, selection, change):
             json.dumps({"shop": {"target": "prod", "outputs": {"prod": target}}})
         )
         shop.dbt("build", "--select", "+feed").expect(0)
+        sql = model.read_text()
+        model.write_text(sql.replace("lock(1)", "lock(1); analyze missing") if has_error else sql)
         with closing(psycopg2.connect(**login)) as connection, connection.cursor() as cursor:
             connection.autocommit = True
 
@@ -219,10 +221,11 @@ def disturb_build(shop, name, selection, change):
             cursor.execute("select pg_advisory_lock(1)")
             command = pool.submit(shop.dbt, "run", "--select", *selection.split())
             wait_until_truthy(is_hook_waiting)
-            cursor.execute("delete from staged; insert into staged select * from customers")
+            cursor.execute("insert into staged select * from customers where id = 1")
             cursor.execute(change)
             cursor.execute("select pg_advisory_unlock(1)")
             command.result().expect(1, **{name: "error"})
+            model.write_text(sql)
             yield cursor
 
 
@@ -235,12 +238,21 @@ def test_model_gets_no_record_if_plain_dbt_writes_it_during_its_build(start, sel
         shop.dbt("build", "--select", "+feed", "--full-refresh").expect(0)
 
 
+def test_model_gets_no_record_if_an_unrestricted_input_changes_during_the_command(start):
+    shop = start("")
+
+    with disturb_build(shop, "history", "staged history", "select 1"):
+        assert shop.node.get_latest_version("history")["generation"] == 1
+
+
+@pytest.mark.parametrize("has_error", [False, True])
 @pytest.mark.parametrize("kind", ["table", "view"])
-def test_export_shows_no_rows_if_plain_dbt_replaces_its_input_during_its_build(start, kind):
+def test_export_shows_no_rows_if_plain_dbt_replaces_its_input_during_its_build(start, kind, has_error):
     shop = start(FILTER, kind="view")
     shop.write(feed=select("history", materialized=kind))
+    change = "insert into feed values (1, 'north')" if kind == "table" else "select 1"
 
-    with disturb_build(shop, "feed", "feed", "select 1") as cursor:
+    with disturb_build(shop, "feed", "feed", change, has_error=has_error) as cursor:
         cursor.execute("select to_regclass('feed')")
         if cursor.fetchone() != (None,):
             cursor.execute("select count(*) from feed")
