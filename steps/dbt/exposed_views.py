@@ -442,4 +442,7 @@ def _name_rules(rules: Iterable[CodedReason]) -> set[str]:
 def drop_export_view(view: DbtModel) -> str:
     # The project may now configure the export as a table, which dbt would try to drop instead.
     outcome = drop_relation(view, is_view=True)
-    return f"{outcome} To create the export {view.node.name} again, build with `--select +{view.node.name}`."
+    return (
+        f"{outcome} To create the export {view.node.name} again, build with `--select +{view.node.name}`. Add"
+        " `--full-refresh` if an incremental model upstream has rows without a record."
+    )
