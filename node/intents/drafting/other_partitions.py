@@ -18,6 +18,7 @@ from comity.node.client.step_schemas import InputSpec, StepRequest
 from comity.node.core.core import CoalitionCore
 from comity.node.derived_state.assets import format_local_asset_name, require_governance, resolve_asset_id
 from comity.node.derived_state.record_gaps import find_record_gaps, is_known_view
+from comity.node.derived_state.relations import RelationIndex
 from comity.node.derived_state.table_digests import is_masked_or_filtered
 from comity.node.derived_state.versions import is_adopted, list_records_across_coalitions
 from comity.node.derived_state.whole_tables import (
@@ -88,6 +89,9 @@ def _map_replaced_partitions(core: CoalitionCore, asset: str, realm: str) -> dic
     writes = list_partition_writes(core, asset, realm)
     last = next((write for write in reversed(writes) if _may_replace_table(write)), None)
     if last is None or not is_dbt_build(*(version := last.load())) or is_known_view(*version):
+        return {}
+    # With several targets, only dbt will know which table the step reads.
+    if len(RelationIndex(core, realm).list_asset_relations(asset)) > 1:
         return {}
     # The step that replaced the table may have built several partitions, in several coalitions.
     intents = {record.body.intent for _, record in list_records_across_coalitions(*version)}
